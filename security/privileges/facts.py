@@ -24,13 +24,13 @@ from security.privileges import questions
 from security.privileges.asked import Stopped, cannot_ask, stopped
 from security.privileges.calls import PROFILES
 from security.privileges.questions import Witness
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, USERS, status
-from tests.e2e.processes import descriptors, proc_status
-from tests.e2e.split import as_user, start_split
 from tests.lab import Lab, Node, children, until
 from tests.lab.backends import USERSPACE
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, USERS, status
 from tests.lab.namespaces import ENV
+from tests.lab.processes import descriptors, proc_status
+from tests.lab.split_layout import as_user, start_split
 from wesher.common.host.users import is_mdwe_supported
 from wesher.launcher.log_process import COMMAND
 

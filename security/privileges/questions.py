@@ -20,8 +20,8 @@ from typing import Final
 
 from security.privileges.asked import Stopped
 from security.privileges.calls import holds
-from tests.e2e.mesh import INTERFACE, KEY_FILE
 from tests.lab import Node
+from tests.lab.mesh import INTERFACE, KEY_FILE
 from wesher.common.host import users
 from wesher.launcher.sandbox import landlock
 from wesher.launcher.sandbox.profiles import ANY_OTHER, Profile

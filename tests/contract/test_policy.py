@@ -27,9 +27,9 @@ from privhelper.options import AccessRule, Pinned
 from privhelper.protocol import Peer
 from privhelper.rules import list_access_patterns
 from privhelper.service_manager import ServiceManager
-from tests.e2e.owned_mesh import OWNER
 from tests.lab import Lab, Node
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import OWNER
 from wesher.common.access.policy import list_gains
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.changes import check_settings

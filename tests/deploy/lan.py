@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.deploy.machine import Machine
 from tests.deploy.mesh import status
-from tests.e2e.mesh import managed_names
 from tests.lab import Lab, Node, until
+from tests.lab.mesh import managed_names
 
 ADDRESS = "192.168.77.100"
 

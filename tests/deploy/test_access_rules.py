@@ -11,12 +11,12 @@ from tests.deploy import containers
 from tests.deploy.containers import missing
 from tests.deploy.machine import Machine
 from tests.deploy.releases import NOW, RUN
-from tests.e2e.mesh import rename, start
-from tests.e2e.owned_mesh import OWNED, approve, start_approved
-from tests.e2e.test_access_rules import needs_lasting_tables
 from tests.lab import Lab, Node, until
 from tests.lab.ci import skip_but_in_ci
+from tests.lab.mesh import rename, start
+from tests.lab.owned_daemons import OWNED, approve, start_approved
 from tests.lab.owner import Owner
+from tests.lab.requirements import needs_lasting_tables
 
 pytestmark = [pytest.mark.root, needs_lasting_tables]
 

@@ -12,8 +12,8 @@ from tests.deploy.lan import ADDRESS, BRIDGE, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, public_key, status
 from tests.deploy.releases import RUN, Layers, on_each_debian
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 from tests.lab import Lab, Node, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -11,8 +11,8 @@ from tests.deploy.lan import ADDRESS, await_mesh, plug_in
 from tests.deploy.machine import MachineFactory
 from tests.deploy.packages import boot_with_packages
 from tests.deploy.releases import RUN, Layers
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 from tests.lab import Lab, pages, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

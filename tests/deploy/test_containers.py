@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 
 from tests.deploy.containers import READ_ONLY, RECIPES, Machine, images
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, Pinging, pages, until
+from tests.lab.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
     HELPER_UID,
@@ -33,7 +34,6 @@ from tests.e2e.mesh import (
     peer_keys,
     public_key,
 )
-from tests.lab import Lab, Node, Pinging, pages, until
 from tests.lab.owner import Owner
 from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 from tests.lab.terminal import Session, run_on_terminal

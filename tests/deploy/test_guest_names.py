@@ -16,8 +16,8 @@ from tests.deploy.mesh import main_pid, status
 from tests.deploy.packages import boot_with_packages
 from tests.deploy.quick_start import SUDO
 from tests.deploy.releases import LATER, RUN, Layers, on_each_debian
-from tests.e2e.guests import FILE, connect, look_up
 from tests.lab import Lab, Node, until
+from tests.lab.guests import FILE, connect, look_up
 from tests.lab.namespaces import inside
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
 from wesher.common.dns.messages import encode_query

@@ -12,9 +12,9 @@ from tests.deploy.lan import ADDRESS, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import start_pair
 from tests.deploy.releases import LATER, ROOT, RUN, Layers
-from tests.e2e.guests import FILE, LINK, connect
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 from tests.lab import Lab, until
+from tests.lab.guests import FILE, LINK, connect
+from tests.lab.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

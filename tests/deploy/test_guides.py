@@ -16,8 +16,8 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
 from tests.deploy.quick_start import SUDO, pings, run
 from tests.deploy.releases import LATER
-from tests.e2e.guests import connect, look_up
 from tests.lab import Lab, Router, make_public, pages, until
+from tests.lab.guests import connect, look_up
 from tests.lab.terminal import SIGN, run_on_terminal
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]

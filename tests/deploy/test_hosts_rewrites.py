@@ -9,9 +9,9 @@ from tests.deploy.machine import Machine
 from tests.deploy.mesh import AGENT, HELPER, overlay_address_of_peer, start_pair, start_peer
 from tests.deploy.quick_start import pings
 from tests.deploy.releases import RUN, on_each_debian
-from tests.e2e.mesh import start, status
 from tests.lab import until
 from tests.lab.faults import expect_cause
+from tests.lab.mesh import start, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]

@@ -17,8 +17,8 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
 from tests.deploy.quick_start import join, pings
 from tests.deploy.releases import RUN, Layers, Way
-from tests.e2e.firewall import ONLY_ANSWERS
 from tests.lab import Cloud, Lab, Router, until
+from tests.lab.firewall_rules import ONLY_ANSWERS
 from wesher.common.admission.token import decode_token
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]

@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from tests.deploy.kubernetes import API, KUBECONFIG, Cluster, call, find_missing_programs, kubectl
-from tests.e2e.mesh import managed_names, start, status
 from tests.lab import Lab, pages, until
+from tests.lab.mesh import managed_names, start, status
 
 pytestmark = [
     pytest.mark.root,

@@ -7,8 +7,8 @@ import pytest
 from tests.deploy.lan import await_mesh, plug_in
 from tests.deploy.machine import Machine
 from tests.deploy.releases import on_each_debian
-from tests.e2e.mesh import start, status
 from tests.lab import Lab, until
+from tests.lab.mesh import start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -14,8 +14,8 @@ import pytest
 
 from tests.deploy.containers import STORE, images
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 from tests.lab import Lab, Node, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]  # it may have to build the images and a Debian
 

@@ -18,9 +18,9 @@ from tests.deploy.mesh import status
 from tests.deploy.releases import RUN, Layers, Way
 from tests.deploy.test_owner import ANSWERS, Site
 from tests.deploy.workflow import list_commands
-from tests.e2e.guests import connect
 from tests.lab import Lab, Node, Router, pages, until
 from tests.lab.browser import open_browser
+from tests.lab.guests import connect
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 

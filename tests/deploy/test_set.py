@@ -21,9 +21,9 @@ from tests.deploy.machine import Machine, MachineFactory, Result
 from tests.deploy.mesh import AGENT, HELPER, count_lost_packets, main_pid, start_pair, status
 from tests.deploy.quick_start import has_members, join
 from tests.deploy.releases import LATER, NOW, RUN, Layers, Way
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, start
 from tests.lab import Lab, until
 from tests.lab.datagrams import stream_datagrams
+from tests.lab.mesh import CLUSTER_KEY_TEXT, start
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

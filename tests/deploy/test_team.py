@@ -28,9 +28,9 @@ from tests.deploy.machine import MachineFactory, Result
 from tests.deploy.mesh import status
 from tests.deploy.releases import RUN, Layers, Way
 from tests.deploy.test_owner import Site, open_sites
-from tests.e2e.guests import FILE, LINK, connect, look_up
 from tests.lab import Node, bound, pages, until
 from tests.lab.datagrams import open_socket, stream_datagrams
+from tests.lab.guests import FILE, LINK, connect, look_up
 from wesher.common.admission.encoding import encode_key
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]

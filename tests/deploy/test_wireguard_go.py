@@ -18,12 +18,12 @@ import pytest
 
 from tests.deploy.machine import CHECKOUT, MachineFactory
 from tests.deploy.releases import ARCHITECTURE, get_inputs
-from tests.e2e.firewall import dropping
-from tests.e2e.labs import make_lab
-from tests.e2e.mesh import INTERFACE, USERS, start_mesh
-from tests.e2e.split import helper_socket
 from tests.lab import Lab, Node, bound, until
+from tests.lab.firewall_rules import dropping
+from tests.lab.fixtures import make_lab
 from tests.lab.installation import find_python, patch_package
+from tests.lab.mesh import INTERFACE, USERS, start_mesh
+from tests.lab.split_layout import helper_socket
 from wesher.common.wording.faults import Fault
 
 __all__ = ["make_lab"]

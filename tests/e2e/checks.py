@@ -6,17 +6,17 @@ import json
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from tests.e2e.mesh import (
+from tests.e2e.refusals import everything
+from tests.lab import Daemon, Node, until
+from tests.lab.installation import has_faulty_wireguard_go
+from tests.lab.lab import wesher_command
+from tests.lab.mesh import (
     CLUSTER_KEY_TEXT,
     KEY_FILE,
     USERS,
     start,
     status,
 )
-from tests.e2e.refusals import everything
-from tests.lab import Daemon, Node, until
-from tests.lab.installation import has_faulty_wireguard_go
-from tests.lab.lab import wesher_command
 from wesher.common.wording.faults import Fault
 
 WESHER = wesher_command()

@@ -5,8 +5,8 @@ from zlib import crc32
 
 import pytest
 
-from tests.e2e.labs import LABS, lab, make_lab
-from tests.e2e.layouts import LAYOUTS, Layout
+from tests.lab.fixtures import LABS, lab, make_lab
+from tests.lab.layouts import LAYOUTS, Layout
 
 __all__ = ["lab", "make_lab"]
 

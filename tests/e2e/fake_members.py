@@ -9,8 +9,8 @@ from ipaddress import IPv4Address, ip_network
 from pathlib import Path
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import CLUSTER_KEY
 from tests.lab import Daemon, Node
+from tests.lab.mesh import CLUSTER_KEY
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
 
 SOURCE = (Path(__file__).parent / "stranger.py").read_text()

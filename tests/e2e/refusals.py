@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 
-from tests.e2e.mesh import (
-    USERS,
-)
-from tests.e2e.split import helper_socket
 from tests.lab import Node, until
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import (
+    USERS,
+)
+from tests.lab.split_layout import helper_socket
 
 LAUNCHED = ("wesher", "--user", USERS)
 

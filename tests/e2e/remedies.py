@@ -6,10 +6,10 @@ import re
 import signal
 from pathlib import Path
 
-from tests.e2e.mesh import start, status
 from tests.lab import Node, until
 from tests.lab.faults import Wording, as_wording
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import start, status
 
 
 class Machine:

@@ -7,10 +7,10 @@ import signal
 
 import pytest
 
-from tests.e2e.layouts import LAYOUTS, Layout
-from tests.e2e.mesh import start, status
 from tests.lab import Lab, Node, until
 from tests.lab.faults import assert_reports, expect_cause
+from tests.lab.layouts import LAYOUTS, Layout
+from tests.lab.mesh import start, status
 from tests.lab.office import Office
 from wesher.common.wording.faults import Fault
 

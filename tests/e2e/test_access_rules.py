@@ -13,13 +13,14 @@ import pytest
 
 from tests.e2e.checks import last_words
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.mesh import managed_names, rename, send, start, status
-from tests.e2e.owned_mesh import OWNED, OWNER, approve, start_approved, start_signed
 from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import managed_names, rename, send, start, status
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import OWNED, OWNER, approve, start_approved, start_signed
+from tests.lab.requirements import HAS_LASTING_TABLES, needs_lasting_tables
 from wesher.common.access.rules import digest_rules
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc import protocol
@@ -30,9 +31,6 @@ from wesher.common.wording.text import Name
 from wesher.launcher.nftables import NETLINK_NETFILTER
 
 pytestmark = pytest.mark.root
-
-HAS_LASTING_TABLES = tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 9)
-needs_lasting_tables = pytest.mark.skipif(not HAS_LASTING_TABLES, reason="without systemd, --allow needs Linux 6.9")
 
 
 def count_netfilter_sockets(pid: int) -> int:

@@ -11,10 +11,10 @@ from itertools import count
 import pytest
 
 from privhelper.addressing import Network, derive, is_edge
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import INTERFACE, await_mesh, managed_names, overlay_addresses, rename, start, status
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause
+from tests.lab.layouts import Layout
+from tests.lab.mesh import INTERFACE, await_mesh, managed_names, overlay_addresses, rename, start, status
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
 

@@ -17,19 +17,20 @@ from typing import Any
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.guests import LINK, connect
-from tests.e2e.mesh import AGENT_UID, HELPER_UID, await_mesh, public_key, rename, status
-from tests.e2e.owned_mesh import OWNER, approve, start_approved
-from tests.e2e.split import PREPARE, helper_socket, is_serving, start_agent, start_wireguard
-from tests.e2e.test_access_rules import find_open_ports, needs_lasting_tables
+from tests.e2e.test_access_rules import find_open_ports
 from tests.hostile.helper_machine import PASS_SOCKET
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
+from tests.lab.guests import LINK, connect
 from tests.lab.keys import public_key_of
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, HELPER_UID, await_mesh, public_key, rename, status
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import OWNER, approve, start_approved
+from tests.lab.requirements import needs_lasting_tables
+from tests.lab.split_layout import PREPARE, helper_socket, is_serving, start_agent, start_wireguard
 from wesher.common.access.rules import digest_rules
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file

@@ -10,11 +10,11 @@ from itertools import pairwise
 
 import pytest
 
-from tests.e2e.firewall import dropping
-from tests.e2e.mesh import await_mesh, join_up, start, status
-from tests.e2e.owned_mesh import Begin, with_and_without_owner
-from tests.e2e.split import start_agent, start_split
 from tests.lab import Lab, Node, Pinging, bound, until
+from tests.lab.firewall_rules import dropping
+from tests.lab.mesh import await_mesh, join_up, start, status
+from tests.lab.owned_daemons import Begin, with_and_without_owner
+from tests.lab.split_layout import start_agent, start_split
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the tests make the machines that they are about")]
 

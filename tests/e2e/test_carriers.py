@@ -13,8 +13,10 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.firewall import UNREADABLE, dropping, rules
-from tests.e2e.hotel import (
+from tests.lab import Backbone, Daemon, Lab, Pinging, Router, connect_ipv6, make_public, until
+from tests.lab.faults import expect
+from tests.lab.firewall_rules import UNREADABLE, dropping, rules
+from tests.lab.hotel import (
     SERVER6,
     Hotel,
     assert_transfer_arrives,
@@ -23,12 +25,10 @@ from tests.e2e.hotel import (
     read_path,
     read_peer,
 )
-from tests.e2e.mesh import CLUSTER_KEY, await_mesh, managed_names, read_metrics, start, states
-from tests.e2e.owned_mesh import OWNED, Begin, approve, key_of, start_approved, with_and_without_owner
-from tests.e2e.split import start_agent, start_split
-from tests.lab import Backbone, Daemon, Lab, Pinging, Router, connect_ipv6, make_public, until
-from tests.lab.faults import expect
+from tests.lab.mesh import CLUSTER_KEY, await_mesh, managed_names, read_metrics, start, states
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import OWNED, Begin, approve, key_of, start_approved, with_and_without_owner
+from tests.lab.split_layout import start_agent, start_split
 from wesher.agent.mesh.carrier_admission import MAX_CARRIERS, Standing
 from wesher.agent.mesh.carrier_format import encode_packets, encode_preamble
 from wesher.common.wording.faults import Fault

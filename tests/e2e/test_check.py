@@ -12,7 +12,12 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.checks import WESHER, check, last_words
-from tests.e2e.mesh import (
+from tests.e2e.refusals import occupy, plug_in
+from tests.lab import Lab, Node, until
+from tests.lab.backends import USERSPACE
+from tests.lab.faults import expect
+from tests.lab.installation import has_faulty_wireguard_go, is_release, remove_kernel_wireguard
+from tests.lab.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
     HELPER_UID,
@@ -23,12 +28,7 @@ from tests.e2e.mesh import (
     start,
     status,
 )
-from tests.e2e.refusals import occupy, plug_in
-from tests.e2e.split import PREPARE, as_user, helper_socket, start_agent, start_split
-from tests.lab import Lab, Node, until
-from tests.lab.backends import USERSPACE
-from tests.lab.faults import expect
-from tests.lab.installation import has_faulty_wireguard_go, is_release, remove_kernel_wireguard
+from tests.lab.split_layout import PREPARE, as_user, helper_socket, start_agent, start_split
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
 

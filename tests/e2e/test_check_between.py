@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.e2e.checks import check, check_join, mesh_of_one
-from tests.e2e.firewall import FILTER, ONLY_ANSWERS, dropping, rules
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
-from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.lab import Lab, until
 from tests.lab.faults import assert_reports, expect, expect_cause
+from tests.lab.firewall_rules import FILTER, ONLY_ANSWERS, dropping, rules
+from tests.lab.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
+from tests.lab.owned_daemons import Begin, with_and_without_owner
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
 

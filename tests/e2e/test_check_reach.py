@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.checks import check_join, mesh_of_one
-from tests.e2e.mesh import await_mesh, start
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public
 from tests.lab.faults import assert_reports
+from tests.lab.mesh import await_mesh, start
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -12,14 +12,14 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.checks import Checked, check, last_words
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE, USERS, status
 from tests.e2e.refusals import occupy, plug_in
-from tests.e2e.split import as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
 from tests.lab.installation import has_faulty_wireguard_go, remove_kernel_wireguard
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE, USERS, status
+from tests.lab.split_layout import as_user, helper_socket, start_agent, start_split
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

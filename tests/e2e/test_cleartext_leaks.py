@@ -16,8 +16,12 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.protocol import VERSION, Op
-from tests.e2e.layouts import Layout, Running
-from tests.e2e.mesh import (
+from tests.lab import Daemon, Lab, Node, until
+from tests.lab.backends import USERSPACE
+from tests.lab.faults import assert_reports
+from tests.lab.lab import wesher_command
+from tests.lab.layouts import Layout, Running
+from tests.lab.mesh import (
     AGENT_UID,
     INTERFACE,
     await_mesh,
@@ -30,11 +34,7 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.e2e.split import as_user, helper_socket, start_helper, start_split
-from tests.lab import Daemon, Lab, Node, until
-from tests.lab.backends import USERSPACE
-from tests.lab.faults import assert_reports
-from tests.lab.lab import wesher_command
+from tests.lab.split_layout import as_user, helper_socket, start_helper, start_split
 from wesher.agent.tunnels.helper_client import encode_request
 from wesher.common.wording.faults import Fault
 

@@ -12,10 +12,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, join_up, public_key, status
-from tests.e2e.owned_mesh import start_approved
 from tests.lab import Lab, Router, bound, make_public, until
+from tests.lab.mesh import INTERFACE, join_up, public_key, status
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import start_approved
 from tests.tools.bench import responder as wg
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

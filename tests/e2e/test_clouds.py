@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, announced, await_mesh, start, status
 from tests.lab import Cloud, Lab, Node, Router, make_public, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT, announced, await_mesh, start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

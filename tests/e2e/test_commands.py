@@ -6,11 +6,11 @@ import signal
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, INTERFACE, start, start_mesh
-from tests.e2e.split import as_user
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, INTERFACE, start, start_mesh
+from tests.lab.split_layout import as_user
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

@@ -14,12 +14,12 @@ from tempfile import TemporaryFile
 
 import pytest
 
-from tests.e2e.mesh import start, start_mesh, status
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import members
 from tests.lab import Lab, until
 from tests.lab.installation import find_python
+from tests.lab.mesh import start, start_mesh, status
 
 COMMAND = "import wesher.cli.main as main\nmain.CommandTable()[{!r}]"
 AGENT = "import sys\nsys.modules['ssl'] = None\nimport wesher.agent.process"

@@ -17,12 +17,12 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from tests.e2e.homes import DIRECT, FALLBACK_S, SWITCH_S, Homes, assert_pauses_below, build_homes, keep_pinging
-from tests.e2e.mesh import count_relayed, latest_handshake, public_key, start, states
-from tests.e2e.owned_mesh import Begin, start_approved
-from tests.e2e.split import start_agent, start_split
 from tests.lab import Kind, Lab, until
+from tests.lab.homes import DIRECT, FALLBACK_S, SWITCH_S, Homes, assert_pauses_below, build_homes, keep_pinging
+from tests.lab.mesh import count_relayed, latest_handshake, public_key, start, states
+from tests.lab.owned_daemons import Begin, start_approved
 from tests.lab.pinging import Exchange, find_longest_pause
+from tests.lab.split_layout import start_agent, start_split
 from wesher.agent.mesh.traversal.attempts import RETRY_DELAY_S
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, await_mesh, start, states, status
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import Wording, as_wording, expect_cause
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, await_mesh, start, states, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.first_contact import connect_to_new_hidden_node
-from tests.e2e.mesh import start, status
 from tests.lab import Lab, make_public, until
+from tests.lab.first_contact import connect_to_new_hidden_node
+from tests.lab.mesh import start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import announced, ask, await_mesh, start, states, status
-from tests.e2e.owned_mesh import OWNED, Begin, approve, start_approved, with_and_without_owner
 from tests.lab import Cloud, Lab, Router, until
+from tests.lab.mesh import announced, ask, await_mesh, start, states, status
+from tests.lab.owned_daemons import OWNED, Begin, approve, start_approved, with_and_without_owner
 from wesher.admin.control.command_answers import InvitationData
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

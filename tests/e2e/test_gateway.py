@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.e2e.mesh import managed_names, public_key, start, start_mesh, status
 from tests.lab import Daemon, Lab, Node, pages, until
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import managed_names, public_key, start, start_mesh, status
 from tests.lab.namespaces import inside
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.wording.faults import Fault

@@ -8,11 +8,11 @@ from functools import partial
 
 import pytest
 
-from tests.e2e.mesh import ask, await_direct_paths, managed_names, start, status
-from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.faults import expect
+from tests.lab.mesh import ask, await_direct_paths, managed_names, start, status
 from tests.lab.office import Office
+from tests.lab.split_layout import Split, start_agent, start_split
 from wesher.admin.control.command_answers import MemberList
 from wesher.common.ipc.verdicts import VERDICTS_FILE
 from wesher.common.wording.faults import Fault

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, until
+from tests.lab.layouts import Layout
+from tests.lab.mesh import (
     await_direct_paths,
     await_mesh,
     join_up,
@@ -20,7 +21,6 @@ from tests.e2e.mesh import (
     start_mesh,
     states,
 )
-from tests.lab import Lab, Node, until
 from tests.lab.turns import on_ipv4
 
 pytestmark = pytest.mark.root

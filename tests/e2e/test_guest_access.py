@@ -8,13 +8,13 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.diagnosis import findings
-from tests.e2e.guests import connect, look_up
-from tests.e2e.mesh import await_mesh, start, status
-from tests.e2e.owned_mesh import OWNED, approve, start_approved
-from tests.e2e.test_access_rules import needs_lasting_tables
 from tests.e2e.test_guests import overlay_address
 from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
+from tests.lab.guests import connect, look_up
+from tests.lab.mesh import await_mesh, start, status
+from tests.lab.owned_daemons import OWNED, approve, start_approved
+from tests.lab.requirements import needs_lasting_tables
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks"), needs_lasting_tables]
 

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.guests import LINK, connect, look_up
-from tests.e2e.mesh import overlay_addresses, start_mesh
 from tests.lab import Cloud, Lab, Node, datagrams, make_public, until
+from tests.lab.guests import LINK, connect, look_up
+from tests.lab.mesh import overlay_addresses, start_mesh
 from tests.lab.namespaces import inside
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

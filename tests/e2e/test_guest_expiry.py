@@ -11,12 +11,12 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.guests import FILE, LINK, look_up
 from tests.e2e.test_guests import overlay_address
 from tests.e2e.test_served_guests import ANNA, BOB, SERVE, Scene, ask, hub, receive_source, send, served, tell
 from tests.lab import Node, until, wesher_command
 from tests.lab.datagrams import open_socket
 from tests.lab.faults import expect_cause
+from tests.lab.guests import FILE, LINK, look_up
 from wesher.common.rpc.protocol import GetFacts, Refusal, ServeGuests
 from wesher.common.wording.faults import Fault
 

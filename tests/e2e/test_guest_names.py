@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.firewall import ONLY_ANSWERS, rules
-from tests.e2e.guests import FILE, LINK, connect, look_up
-from tests.e2e.mesh import await_mesh, overlay_addresses, rename, start, start_mesh, status
 from tests.lab import Lab, Node, make_public, until
+from tests.lab.firewall_rules import ONLY_ANSWERS, rules
+from tests.lab.guests import FILE, LINK, connect, look_up
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import await_mesh, overlay_addresses, rename, start, start_mesh, status
 from tests.lab.namespaces import inside
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
 from wesher.common.dns.messages import encode_query

@@ -10,9 +10,9 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.guests import FILE, LINK
 from tests.e2e.test_served_guests import ANNA, SERVE, ask, tell
 from tests.lab import Lab, Node, until
+from tests.lab.guests import FILE, LINK
 from tests.lab.namespaces import inside
 from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc.protocol import (

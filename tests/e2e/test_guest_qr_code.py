@@ -7,8 +7,8 @@ from collections.abc import Callable
 import click
 import pytest
 
-from tests.e2e.mesh import start, status
 from tests.lab import Lab, until, wesher_command
+from tests.lab.mesh import start, status
 from tests.unit.cli.qr_reader import LIGHT, decode
 
 pytestmark = pytest.mark.root

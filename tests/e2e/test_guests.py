@@ -11,10 +11,10 @@ from typing import NamedTuple
 import pytest
 
 from tests.e2e.diagnosis import why
-from tests.e2e.guests import FILE, LINK, connect
-from tests.e2e.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until, wesher_command
 from tests.lab.faults import expect_cause
+from tests.lab.guests import FILE, LINK, connect
+from tests.lab.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

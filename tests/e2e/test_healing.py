@@ -12,11 +12,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import USERS, await_mesh, join_up, move, public_key, start, start_mesh, states, status
-from tests.e2e.split import start_agent, start_split
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect
+from tests.lab.layouts import Layout
+from tests.lab.mesh import USERS, await_mesh, join_up, move, public_key, start, start_mesh, states, status
+from tests.lab.split_layout import start_agent, start_split
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
 

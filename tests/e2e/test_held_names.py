@@ -9,11 +9,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.e2e.mesh import await_mesh, managed_names, peer_keys, start, states, status
 from tests.e2e.remedies import Machine
 from tests.lab import Daemon, Lab, Node, make_public, until
 from tests.lab.faults import expect
 from tests.lab.internet import attach
+from tests.lab.mesh import await_mesh, managed_names, peer_keys, start, states, status
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
 from wesher.common.wording.faults import Fault
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import status
 from tests.lab import Lab, code_lines, until
 from tests.lab.installation import find_python, patch_package
+from tests.lab.layouts import Layout
+from tests.lab.mesh import status
 
 pytestmark = pytest.mark.root
 

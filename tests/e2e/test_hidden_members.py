@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from tests.e2e.mesh import announced, await_mesh, managed_names, start, status
-from tests.e2e.owned_mesh import OWNED, Begin, approve, start_signed, with_and_without_owner
-from tests.e2e.split import start_agent, start_split
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
 from tests.lab.faults import expect_cause
+from tests.lab.mesh import announced, await_mesh, managed_names, start, status
+from tests.lab.owned_daemons import OWNED, Begin, approve, start_signed, with_and_without_owner
+from tests.lab.split_layout import start_agent, start_split
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

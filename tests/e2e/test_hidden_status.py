@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from tests.e2e.diagnosis import assert_blocked, find, findings, why
-from tests.e2e.firewall import UNREADABLE, dropping, rules
-from tests.e2e.mesh import await_mesh, start, start_mesh, status
 from tests.lab import Kind, Lab, Node, Router, close_firewall, make_public, until
 from tests.lab.faults import assert_reports, expect, expect_cause, expect_fix
+from tests.lab.firewall_rules import UNREADABLE, dropping, rules
+from tests.lab.mesh import await_mesh, start, start_mesh, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

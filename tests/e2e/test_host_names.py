@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import INTERFACE, USERS, await_mesh, managed_names, peer_keys, public_key, rename, start, status
-from tests.e2e.owned_mesh import OWNED, approve, find, start_signed
-from tests.e2e.split import start_agent, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, Pinging, Router, make_public, until, wesher_command
 from tests.lab.faults import expect, expect_cause
+from tests.lab.layouts import Layout
+from tests.lab.mesh import INTERFACE, USERS, await_mesh, managed_names, peer_keys, public_key, rename, start, status
+from tests.lab.owned_daemons import OWNED, approve, find, start_signed
+from tests.lab.split_layout import start_agent, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]

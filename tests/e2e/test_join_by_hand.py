@@ -11,11 +11,11 @@ from subprocess import CompletedProcess
 import pytest
 
 from tests.e2e.diagnosis import assert_good, why
-from tests.e2e.firewall import dropping, rules
-from tests.e2e.mesh import USERS, await_mesh, start, status
-from tests.e2e.owned_mesh import approve, start_approved
 from tests.lab import Lab, Node, until, wesher_command
 from tests.lab.faults import expect
+from tests.lab.firewall_rules import dropping, rules
+from tests.lab.mesh import USERS, await_mesh, start, status
+from tests.lab.owned_daemons import approve, start_approved
 from wesher.common.admission.token import decode_token, encode_token
 from wesher.common.wording.faults import Fault
 

@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import (
+from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import expect
+from tests.lab.layouts import Layout
+from tests.lab.mesh import (
     CLUSTER_KEY_TEXT,
     KEY_FILE,
     ask,
@@ -24,8 +26,6 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.lab import Daemon, Lab, Node, until
-from tests.lab.faults import expect
 from wesher.admin.control.command_answers import Keys
 from wesher.common.wording.faults import Fault
 

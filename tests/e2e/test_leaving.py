@@ -9,8 +9,11 @@ from typing import Any
 import pytest
 
 from privhelper.host_networks import ALIAS
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import (
+from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import expect
+from tests.lab.installation import find_python
+from tests.lab.layouts import Layout
+from tests.lab.mesh import (
     INTERFACE,
     USERS,
     ask,
@@ -28,10 +31,7 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.e2e.split import as_user, start_agent, start_helper, start_split
-from tests.lab import Daemon, Lab, Node, until
-from tests.lab.faults import expect
-from tests.lab.installation import find_python
+from tests.lab.split_layout import as_user, start_agent, start_helper, start_split
 from wesher.admin.control.command_answers import MemberList
 from wesher.common.wording.faults import Fault
 

@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.layouts import Layout, Running
-from tests.e2e.mesh import (
+from tests.lab import Daemon, Lab, Node, bound, children, command_line, until, wesher_command
+from tests.lab.faults import expect_cause
+from tests.lab.layouts import Layout, Running
+from tests.lab.mesh import (
     CLUSTER_KEY_TEXT,
     INTERFACE,
     KEY_FILE,
@@ -35,9 +37,7 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
-from tests.lab import Daemon, Lab, Node, bound, children, command_line, until, wesher_command
-from tests.lab.faults import expect_cause
+from tests.lab.split_layout import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
 from tests.lab.turns import in_turn
 from wesher.common.wording.faults import Fault
 

@@ -9,7 +9,9 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import (
+from tests.lab import Lab, until
+from tests.lab.faults import expect_cause
+from tests.lab.mesh import (
     CLUSTER_KEY_TEXT,
     INTERFACE,
     await_mesh,
@@ -23,8 +25,6 @@ from tests.e2e.mesh import (
     start_mesh,
     status,
 )
-from tests.lab import Lab, until
-from tests.lab.faults import expect_cause
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

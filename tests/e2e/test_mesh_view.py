@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY, start, states, status
 from tests.lab import Cloud, Lab, Node, Router, make_public, until
 from tests.lab.installation import find_python
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY, start, states, status
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

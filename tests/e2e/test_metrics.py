@@ -13,10 +13,10 @@ from typing import Any, Final
 import pytest
 
 from tests.e2e.fake_members import let_in
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, overlay_addresses, start, status
 from tests.e2e.refusals import occupy
 from tests.lab import Lab, Node, until
+from tests.lab.layouts import Layout
+from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, overlay_addresses, start, status
 
 ROOT: Final = Path(__file__).parent.parent.parent
 GRAFANA: Final = ROOT / "dist" / "grafana"

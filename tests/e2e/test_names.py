@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.layouts import LAUNCHED, Layout
-from tests.e2e.mesh import await_mesh, peer_keys, pings_by_name, public_key, rename, states, status
 from tests.lab import Lab, until
 from tests.lab.faults import expect
+from tests.lab.layouts import LAUNCHED, Layout
+from tests.lab.mesh import await_mesh, peer_keys, pings_by_name, public_key, rename, states, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

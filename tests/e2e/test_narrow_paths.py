@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.homes import DIRECT, build_homes
-from tests.e2e.mesh import await_mesh
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, Node, Router, make_public, until
 from tests.lab.faults import expect
+from tests.lab.homes import DIRECT, build_homes
+from tests.lab.mesh import await_mesh
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

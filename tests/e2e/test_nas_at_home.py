@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import start, status
 from tests.lab import Kind, Lab, Node, Router, make_public, until
+from tests.lab.mesh import start, status
 from tests.lab.namespaces import inside
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

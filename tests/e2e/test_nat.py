@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import INTERFACE, await_mesh, held_names, managed_names, public_key, start, states, status
-from tests.e2e.split import Split, start_agent
 from tests.lab import Cloud, Lab, Node, bound, make_public, until
+from tests.lab.layouts import Layout
+from tests.lab.mesh import INTERFACE, await_mesh, held_names, managed_names, public_key, start, states, status
+from tests.lab.split_layout import Split, start_agent
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -11,10 +11,10 @@ import pytest
 
 from privhelper.addressing import derive
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.mesh import managed_names, start, status
-from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause, expect_fix
+from tests.lab.mesh import managed_names, start, status
+from tests.lab.owned_daemons import OWNED, approve
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

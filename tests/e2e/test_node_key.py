@@ -11,9 +11,14 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.checks import check
-from tests.e2e.firewall import dropping, rules
-from tests.e2e.layouts import LAUNCHED, SPLIT, Layout
-from tests.e2e.mesh import (
+from tests.e2e.refusals import HELPER, outcome, refusal
+from tests.e2e.refusals import LAUNCHED as ONE_COMMAND
+from tests.lab import Lab, Node, Pinging, until
+from tests.lab.faults import assert_reports
+from tests.lab.firewall_rules import dropping, rules
+from tests.lab.lab import wesher_command
+from tests.lab.layouts import LAUNCHED, SPLIT, Layout
+from tests.lab.mesh import (
     AGENT_UID,
     HELPER_UID,
     INTERFACE,
@@ -25,13 +30,8 @@ from tests.e2e.mesh import (
     start,
     status,
 )
-from tests.e2e.owned_mesh import OWNED, approve
-from tests.e2e.refusals import HELPER, outcome, refusal
-from tests.e2e.refusals import LAUNCHED as ONE_COMMAND
-from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
-from tests.lab import Lab, Node, Pinging, until
-from tests.lab.faults import assert_reports
-from tests.lab.lab import wesher_command
+from tests.lab.owned_daemons import OWNED, approve
+from tests.lab.split_layout import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

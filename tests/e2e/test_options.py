@@ -12,8 +12,11 @@ import pytest
 
 from privhelper.addressing import derive
 from tests.e2e.fake_members import let_in
-from tests.e2e.layouts import SPLIT, Layout
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, until
+from tests.lab.faults import expect_cause
+from tests.lab.lab import wesher_command
+from tests.lab.layouts import SPLIT, Layout
+from tests.lab.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
     INTERFACE,
@@ -28,10 +31,7 @@ from tests.e2e.mesh import (
     start_mesh,
     status,
 )
-from tests.e2e.split import as_user, helper_socket, start_agent, start_helper, start_wireguard
-from tests.lab import Lab, Node, until
-from tests.lab.faults import expect_cause
-from tests.lab.lab import wesher_command
+from tests.lab.split_layout import as_user, helper_socket, start_agent, start_helper, start_wireguard
 from tests.lab.turns import on_ipv4
 from wesher.common.metadata.node import MetaFormat, NodeMeta, encode
 from wesher.common.wording.faults import Fault

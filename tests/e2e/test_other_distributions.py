@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import start, start_mesh, status
 from tests.lab import Lab, Node, until
 from tests.lab.ci import needs
+from tests.lab.mesh import start, start_mesh, status
 
 pytestmark = pytest.mark.root
 

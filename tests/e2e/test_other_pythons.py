@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, USERS, await_mesh
 from tests.lab import Lab
+from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, USERS, await_mesh
 
 pytestmark = [
     pytest.mark.root,

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.e2e.mesh import managed_names, start_mesh
 from tests.lab import Lab, until
+from tests.lab.mesh import managed_names, start_mesh
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the test makes the other VPN")]
 

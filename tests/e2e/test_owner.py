@@ -9,8 +9,11 @@ from ipaddress import ip_network
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, HELPER_UID, INTERFACE, await_mesh, peer_keys, rename, start, status
-from tests.e2e.owned_mesh import (
+from tests.e2e.thief import Thief
+from tests.lab import Lab, until
+from tests.lab.faults import expect_cause
+from tests.lab.mesh import AGENT_UID, HELPER_UID, INTERFACE, await_mesh, peer_keys, rename, start, status
+from tests.lab.owned_daemons import (
     OWNED,
     OWNER,
     approve,
@@ -23,9 +26,6 @@ from tests.e2e.owned_mesh import (
     publish,
     start_signed,
 )
-from tests.e2e.thief import Thief
-from tests.lab import Lab, until
-from tests.lab.faults import expect_cause
 from tests.lab.owner import Owner, as_argument
 from wesher.common.wire.knock import DoorAnswer
 from wesher.common.wording.faults import Fault

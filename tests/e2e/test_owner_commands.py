@@ -13,12 +13,12 @@ import pytest
 
 from privhelper.addressing import derive
 from tests.e2e.diagnosis import findings
-from tests.e2e.mesh import await_mesh, managed_names, public_key, rename, start, status
-from tests.e2e.owned_mesh import find
 from tests.e2e.test_join_by_hand import SETTINGS, USERS, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import await_mesh, managed_names, public_key, rename, start, status
+from tests.lab.owned_daemons import find
 from tests.lab.owners_computer import (
     OWNER_KEY,
     approve_by_keys,

@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import start, status
-from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, certify, find, publish
 from tests.lab import Lab, until
 from tests.lab.faults import expect_cause
+from tests.lab.mesh import start, status
+from tests.lab.owned_daemons import OTHER_OWNER, OWNER, certify, find, publish
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the state file does not depend on the networks")]

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import ask, await_mesh, managed_names, public_key, start, status
-from tests.e2e.owned_mesh import OTHER_OWNER, OWNED, OWNER, certify, find, publish, start_signed
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, Node, until, wesher_command
 from tests.lab.faults import expect, expect_cause
+from tests.lab.layouts import Layout
+from tests.lab.mesh import ask, await_mesh, managed_names, public_key, start, status
+from tests.lab.owned_daemons import OTHER_OWNER, OWNED, OWNER, certify, find, publish, start_signed
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
 from wesher.admin.control.command_answers import MemberList

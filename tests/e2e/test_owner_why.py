@@ -14,12 +14,12 @@ from typing import NamedTuple
 import pytest
 
 from tests.e2e.diagnosis import findings
-from tests.e2e.mesh import await_mesh
-from tests.e2e.owned_mesh import OWNER
 from tests.e2e.test_admitted_guests import ANNA, BOB, NAS, NET, OFFICE, Scene, call, make_private_key, open_socket
 from tests.lab import Lab, Node, bound, pages, until, wesher_command
 from tests.lab.faults import expect_cause
 from tests.lab.keys import public_key_of
+from tests.lab.mesh import await_mesh
+from tests.lab.owned_daemons import OWNER
 from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import format_expiry

@@ -10,11 +10,11 @@ from typing import Final
 import pytest
 
 from tests.e2e.diagnosis import why
-from tests.e2e.mesh import USERS, start, status
-from tests.e2e.owned_mesh import start_approved
 from tests.e2e.test_tokens import SETTINGS, assert_refused, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, pages, until
 from tests.lab.faults import expect, expect_cause
+from tests.lab.mesh import USERS, start, status
+from tests.lab.owned_daemons import start_approved
 from wesher.common.admission.token import decode_token
 from wesher.common.config.options import Contact
 from wesher.common.wording.faults import Fault

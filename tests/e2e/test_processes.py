@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.layouts import LAYOUTS, Layout, Running
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, until
+from tests.lab.backends import USERSPACE
+from tests.lab.lab import wesher_command
+from tests.lab.layouts import LAYOUTS, Layout, Running
+from tests.lab.mesh import (
     AGENT_UID,
     CLUSTER_KEY,
     CLUSTER_KEY_TEXT,
@@ -27,17 +30,14 @@ from tests.e2e.mesh import (
     start_mesh,
     status,
 )
-from tests.e2e.processes import (
+from tests.lab.processes import (
     DESCRIPTORS,
     all_of,
     capabilities,
     descriptors,
     proc_status,
 )
-from tests.e2e.split import as_user, helper_socket, start_helper, start_wireguard
-from tests.lab import Lab, Node, until
-from tests.lab.backends import USERSPACE
-from tests.lab.lab import wesher_command
+from tests.lab.split_layout import as_user, helper_socket, start_helper, start_wireguard
 from wesher.launcher.log_process import COMMAND
 
 pytestmark = [pytest.mark.root, pytest.mark.backend(USERSPACE)]  # wireguard-go is one of the processes

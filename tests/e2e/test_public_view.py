@@ -8,12 +8,12 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, join_up, public_key, read_counter, start, start_mesh, status
-from tests.e2e.split import as_user
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect
 from tests.lab.lab import wesher_command
+from tests.lab.layouts import Layout
+from tests.lab.mesh import CLUSTER_KEY_TEXT, join_up, public_key, read_counter, start, start_mesh, status
+from tests.lab.split_layout import as_user
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

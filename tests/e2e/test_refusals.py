@@ -13,8 +13,12 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import (
+from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, plug_in, refusal
+from tests.lab import Lab, Node, until
+from tests.lab.faults import expect
+from tests.lab.installation import is_release, remove_kernel_wireguard
+from tests.lab.layouts import Layout
+from tests.lab.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
     HELPER_UID,
@@ -26,11 +30,7 @@ from tests.e2e.mesh import (
     start,
     status,
 )
-from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, plug_in, refusal
-from tests.e2e.split import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
-from tests.lab import Lab, Node, until
-from tests.lab.faults import expect
-from tests.lab.installation import is_release, remove_kernel_wireguard
+from tests.lab.split_layout import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

@@ -14,10 +14,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.e2e.homes import build_homes
-from tests.e2e.mesh import INTERFACE, count_arrived, count_relayed, managed_names, pings_by_name, start, status
-from tests.e2e.relayed_tcp import assert_relayed_whole, check_connection_follows_its_path
 from tests.lab import Daemon, Kind, Lab, Node, Pinging, Router, make_public, until
+from tests.lab.homes import build_homes
+from tests.lab.mesh import INTERFACE, count_arrived, count_relayed, managed_names, pings_by_name, start, status
+from tests.lab.relayed_tcp import assert_relayed_whole, check_connection_follows_its_path
 from tests.tools.bench.node import read_cpu_seconds
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

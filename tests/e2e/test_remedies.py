@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, move, rename, start, tunnelled_names
 from tests.e2e.refusals import occupy
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, until
 from tests.lab.faults import expect
+from tests.lab.mesh import INTERFACE, move, rename, start, tunnelled_names
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="a remedy does not depend on the host's networks")]

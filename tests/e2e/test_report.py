@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.firewall import UNREADABLE, dropping
-from tests.e2e.mesh import await_mesh, status
 from tests.e2e.test_owner_commands import start_unsigned
 from tests.lab import Lab, until
 from tests.lab.browser import open_browser
+from tests.lab.firewall_rules import UNREADABLE, dropping
+from tests.lab.mesh import await_mesh, status
 from tests.lab.owners_computer import approve_by_keys, prepare_owner
 
 pytestmark = pytest.mark.root

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.homes import build_homes
-from tests.e2e.roaming import check_flapping_route_keeps_session, check_laptop_returns_elsewhere
 from tests.lab import Lab
+from tests.lab.homes import build_homes
+from tests.lab.roaming import check_flapping_route_keeps_session, check_laptop_returns_elsewhere
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.layouts import Layout, Running
-from tests.e2e.mesh import KEY_FILE, USERS, managed_names, start, states, status
 from tests.lab import Lab, Node, until
 from tests.lab.installation import find_python
 from tests.lab.lab import wesher_command
+from tests.lab.layouts import Layout, Running
+from tests.lab.mesh import KEY_FILE, USERS, managed_names, start, states, status
 from wesher.launcher.sandbox import landlock
 
 pytestmark = pytest.mark.root

@@ -11,8 +11,10 @@ from itertools import cycle, product
 
 import pytest
 
-from tests.e2e.layouts import LAYOUTS, Layout
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, until
+from tests.lab.hosts import HOSTS
+from tests.lab.layouts import LAYOUTS, Layout
+from tests.lab.mesh import (
     INTERFACE,
     await_mesh,
     join_up,
@@ -23,8 +25,6 @@ from tests.e2e.mesh import (
     public_key,
     status,
 )
-from tests.lab import Lab, Node, until
-from tests.lab.hosts import HOSTS
 from tests.lab.turns import CHOSEN, EACH, FOR_SCENARIOS, IN_TURN
 
 pytestmark = pytest.mark.root

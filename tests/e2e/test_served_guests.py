@@ -15,11 +15,11 @@ import pytest
 from nacl.public import PrivateKey
 
 from tests.e2e.diagnosis import findings
-from tests.e2e.guests import FILE, LINK, connect, look_up
-from tests.e2e.mesh import await_mesh, start
 from tests.e2e.test_guests import overlay_address
 from tests.lab import Lab, Node, bound, until, wesher_command
 from tests.lab.datagrams import open_socket, stream_datagrams
+from tests.lab.guests import FILE, LINK, connect, look_up
+from tests.lab.mesh import await_mesh, start
 from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import (

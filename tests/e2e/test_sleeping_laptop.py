@@ -13,10 +13,10 @@ from ipaddress import ip_address
 
 import pytest
 
-from tests.e2e.mesh import await_mesh, start, states
-from tests.e2e.owned_mesh import OWNED, OWNER, key_of, knows, list_members, publish, start_signed
 from tests.e2e.thief import GOSSIP_PORT, Thief
 from tests.lab import Lab, Node, Router, make_public, until
+from tests.lab.mesh import await_mesh, start, states
+from tests.lab.owned_daemons import OWNED, OWNER, key_of, knows, list_members, publish, start_signed
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.wire.extensions import ForgetMessage, encode_extensions
 from wesher.common.wire.messages import Alive, Dead, PacketMessage, UserMessage

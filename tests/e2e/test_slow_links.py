@@ -9,9 +9,9 @@ import pytest
 
 from tests.e2e.checks import check
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.homes import build_homes
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
 from tests.lab import Kind, Lab, Node, until
+from tests.lab.homes import build_homes
+from tests.lab.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

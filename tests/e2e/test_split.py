@@ -9,8 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.layouts import LAUNCHED, SPLIT
-from tests.e2e.mesh import (
+from tests.lab import Daemon, Lab, Node, Pinging, bound, command_line, until
+from tests.lab.installation import patch_package
+from tests.lab.lab import wesher_command
+from tests.lab.layouts import LAUNCHED, SPLIT
+from tests.lab.mesh import (
     AGENT_UID,
     HELPER_UID,
     INTERFACE,
@@ -27,8 +30,8 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.e2e.processes import capabilities, proc_status
-from tests.e2e.split import (
+from tests.lab.processes import capabilities, proc_status
+from tests.lab.split_layout import (
     PREPARE,
     Split,
     as_user,
@@ -39,9 +42,6 @@ from tests.e2e.split import (
     start_split,
     start_wireguard,
 )
-from tests.lab import Daemon, Lab, Node, Pinging, bound, command_line, until
-from tests.lab.installation import patch_package
-from tests.lab.lab import wesher_command
 
 pytestmark = pytest.mark.root
 

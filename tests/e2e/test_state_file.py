@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, INTERFACE, USERS, start, status
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.ci import skip_but_in_ci
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, INTERFACE, USERS, start, status
 
 pytestmark = pytest.mark.root
 

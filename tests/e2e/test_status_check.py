@@ -9,11 +9,11 @@ from ipaddress import IPv4Address
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.firewall import dropping, rules
-from tests.e2e.layouts import Layout
-from tests.e2e.mesh import await_direct_paths, await_mesh, start, start_mesh, states, status
 from tests.lab import Lab, Router, make_public, until
 from tests.lab.faults import expect, expect_cause, expect_fix
+from tests.lab.firewall_rules import dropping, rules
+from tests.lab.layouts import Layout
+from tests.lab.mesh import await_direct_paths, await_mesh, start, start_mesh, states, status
 from wesher.admin.diagnosis.health import MIN_MISSED_PINGS
 from wesher.common.wording.faults import Fault
 

@@ -17,8 +17,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from privhelper.addressing import MAX_ATTEMPT, derive
-from tests.e2e.mesh import ask, await_mesh, managed_names, overlay_addresses, rename, start, states
-from tests.e2e.owned_mesh import (
+from tests.e2e.thief import GOSSIP_PORT, KEYRING, Thief, make_datagram, make_request
+from tests.lab import Daemon, Lab, Node, until
+from tests.lab.compression import compress_message
+from tests.lab.faults import expect
+from tests.lab.mesh import ask, await_mesh, managed_names, overlay_addresses, rename, start, states
+from tests.lab.owned_daemons import (
     OWNED,
     OWNER,
     certify,
@@ -30,10 +34,6 @@ from tests.e2e.owned_mesh import (
     publish,
     start_signed,
 )
-from tests.e2e.thief import GOSSIP_PORT, KEYRING, Thief, make_datagram, make_request
-from tests.lab import Daemon, Lab, Node, until
-from tests.lab.compression import compress_message
-from tests.lab.faults import expect
 from tests.lab.owner import Owner
 from tests.lab.owners_computer import run_owner_on, settle_owner_on
 from wesher.admin.control.command_answers import Keys

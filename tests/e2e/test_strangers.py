@@ -9,7 +9,9 @@ import pytest
 
 from privhelper.addressing import derive
 from tests.e2e.fake_members import NET, let_in, meta
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, until
+from tests.lab.faults import expect_cause
+from tests.lab.mesh import (
     managed_names,
     overlay_addresses,
     peer_keys,
@@ -17,8 +19,6 @@ from tests.e2e.mesh import (
     start_mesh,
     status,
 )
-from tests.lab import Lab, Node, until
-from tests.lab.faults import expect_cause
 from wesher.common.admission.token import decode_token
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.wire.timestamps import MAX_VALID_TIME_S

@@ -14,10 +14,10 @@ import pytest
 
 from privhelper.addressing import derive
 from privhelper.owner import certificate_statement
-from tests.e2e.mesh import USERS, ask, await_mesh, held_names, managed_names, peer_keys, rename, start, status
-from tests.e2e.owned_mesh import gossip_key_of, key_of, publish
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
+from tests.lab.mesh import USERS, ask, await_mesh, held_names, managed_names, peer_keys, rename, start, status
+from tests.lab.owned_daemons import gossip_key_of, key_of, publish
 from tests.lab.owner import Owner
 from tests.lab.owners_computer import approve_by_keys, run_owner_on, settle_owner_on
 from wesher.admin.control.command_answers import MemberList

@@ -10,8 +10,10 @@ import pytest
 
 from tests.e2e.diagnosis import assert_good, why
 from tests.e2e.fake_members import NET, let_in, meta
-from tests.e2e.firewall import FILTER, ONLY_ANSWERS, dropping, rules
-from tests.e2e.mesh import (
+from tests.lab import Lab, until
+from tests.lab.faults import assert_reports, expect_cause, expect_fix
+from tests.lab.firewall_rules import FILTER, ONLY_ANSWERS, dropping, rules
+from tests.lab.mesh import (
     CLUSTER_KEY_TEXT,
     KEY_FILE,
     await_mesh,
@@ -22,9 +24,7 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.e2e.owned_mesh import Begin, with_and_without_owner
-from tests.lab import Lab, until
-from tests.lab.faults import assert_reports, expect_cause, expect_fix
+from tests.lab.owned_daemons import Begin, with_and_without_owner
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.diagnosis import assert_blocked, assert_good, find, why
-from tests.e2e.firewall import dropping, rules
-from tests.e2e.mesh import await_mesh, start, states, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect_cause, expect_fix
+from tests.lab.firewall_rules import dropping, rules
+from tests.lab.mesh import await_mesh, start, states, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

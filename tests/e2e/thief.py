@@ -11,10 +11,10 @@ from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from ipaddress import ip_address
 
-from tests.e2e.mesh import CLUSTER_KEY, INTERFACE
-from tests.e2e.owned_mesh import certify, gossip_key_of
 from tests.lab import Node, bound, until
+from tests.lab.mesh import CLUSTER_KEY, INTERFACE
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import certify, gossip_key_of
 from wesher.common.wire.codec import decode_stream_message, encode
 from wesher.common.wire.envelope import Envelope, GossipKey
 from wesher.common.wire.errors import WireError

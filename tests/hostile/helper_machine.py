@@ -20,9 +20,6 @@ from types import TracebackType
 from typing import Final, Self
 
 from privhelper.protocol import Peer
-from tests.e2e.mesh import AGENT_UID, INTERFACE, USERS, peer_keys, public_key
-from tests.e2e.processes import DESCRIPTORS, descriptors, proc_status
-from tests.e2e.split import PREPARE, as_user, helper_socket, is_listening, start_wireguard
 from tests.hostile.helper_log_lines import find_unknown_lines
 from tests.hostile.host_state import HostState, MeshState, read_host
 from tests.hostile.hostile_agent import At, HostileAgent
@@ -31,8 +28,11 @@ from tests.hostile.operator_settings import HOSTS, OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, until
 from tests.lab.backends import KERNEL
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, INTERFACE, USERS, peer_keys, public_key
 from tests.lab.namespaces import ENV
 from tests.lab.owner import Owner
+from tests.lab.processes import DESCRIPTORS, descriptors, proc_status
+from tests.lab.split_layout import PREPARE, as_user, helper_socket, is_listening, start_wireguard
 
 RECORDS: Final = f"/var/lib/wesher-priv/{INTERFACE}"
 """The path of the helper's files, without their suffixes."""

@@ -17,8 +17,6 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from privhelper.protocol import Topic
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS
-from tests.e2e.processes import descriptors
 from tests.hostile.attempted_actions import RUNTIME, STATE, TCP_NOT_GRANTED
 from tests.hostile.helper_machine import MAX_PEERS, assert_consistent, assert_unharmed
 from tests.hostile.host_state import HostState, MeshState, read_host
@@ -28,6 +26,8 @@ from tests.hostile.operator_settings import OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, bound, until
 from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_python, patch_package
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS
+from tests.lab.processes import descriptors
 
 HERE: Final = Path(__file__).parent
 OPTIONS: Final = ("--overlay-net", OVERLAY, "--max-peers", str(MAX_PEERS))

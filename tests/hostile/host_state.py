@@ -9,8 +9,8 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tests.e2e.mesh import INTERFACE, managed_names
 from tests.lab import Node
+from tests.lab.mesh import INTERFACE, managed_names
 from wesher.launcher.wireguard.access_names import name_table
 
 LISTINGS: Final = {

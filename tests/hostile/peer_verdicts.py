@@ -10,11 +10,11 @@ import pytest
 
 from privhelper.protocol import Peer
 from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import MeshState
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA
+from tests.lab.mesh import managed_names
 
 ACCEPTED = PeerVerdict.ACCEPTED
 

@@ -13,13 +13,13 @@ from contextlib import closing
 import pytest
 
 from privhelper.protocol import VERSION, Event, Op
-from tests.e2e.mesh import HELPER_UID
 from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import READ_PEERS, At, ConnectionClosed, HostileAgent, Reply
 from tests.hostile.invented_members import GAMMA
 from tests.lab import bound, until
+from tests.lab.mesh import HELPER_UID
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root

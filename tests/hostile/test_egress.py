@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, await_mesh, start, status
-from tests.e2e.split import Split, as_user, start_agent, start_helper, start_split, start_wireguard
 from tests.hostile.local_services import DONE, METADATA, SERVICES, list_forbidden, make_attack
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import assert_reports
 from tests.lab.installation import patch_package
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, await_mesh, start, status
+from tests.lab.split_layout import Split, as_user, start_agent, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root

@@ -8,12 +8,12 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, start, status
-from tests.e2e.owned_mesh import OWNER
-from tests.e2e.split import as_user, start_split
 from tests.hostile.local_services import DONE, make_attack
 from tests.lab import Lab, until
 from tests.lab.installation import patch_package
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, start, status
+from tests.lab.owned_daemons import OWNER
+from tests.lab.split_layout import as_user, start_split
 from wesher.common.admission.token import decode_token
 
 pytestmark = pytest.mark.root

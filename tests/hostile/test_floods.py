@@ -12,12 +12,12 @@ import pytest
 
 from privhelper.protocol import Op, Topic
 from privhelper.rules import PeerVerdict
-from tests.e2e.processes import proc_status
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine
 from tests.hostile.hostile_agent import READ_PEERS, At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, members
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import until
+from tests.lab.processes import proc_status
 from wesher.agent.tunnels.helper_client import PinnedPolicy, encode_request
 from wesher.common.host.wireguard import parse_peers
 

@@ -19,10 +19,10 @@ import pytest
 from privhelper.owner import PROOF
 from privhelper.protocol import VERSION, Op, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.e2e.mesh import HELPER_UID
 from tests.hostile.helper_machine import MAX_PEERS, OWNED, OWNER, RECORDS, HelperMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import GAMMA, OWN_ADDRESSES, member, member_at, members
+from tests.lab.mesh import HELPER_UID
 from tests.lab.owner import Owner
 from wesher.agent.tunnels.helper_client import encode_request
 

@@ -14,12 +14,12 @@ import pytest
 
 from privhelper.protocol import Op
 from privhelper.rules import HostsVerdict
-from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_address, member, member_at
 from tests.hostile.operator_settings import HOSTS, OPERATORS_LINES
 from tests.hostile.peer_verdicts import ACCEPTED, Row, check_verdict, rows
+from tests.lab.mesh import managed_names
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root

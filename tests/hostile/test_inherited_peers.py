@@ -12,9 +12,6 @@ import pytest
 
 from privhelper.protocol import LEARNED, Op, Peer
 from privhelper.rules import PeerVerdict
-from tests.e2e.mesh import INTERFACE
-from tests.e2e.split import start_wireguard
-from tests.e2e.test_access_rules import needs_lasting_tables
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.host_state import read_allowed_addresses, read_host
 from tests.hostile.hostile_agent import At, HostileAgent
@@ -22,7 +19,10 @@ from tests.hostile.invented_members import BETA, OWN_ADDRESSES, members
 from tests.lab import Node, until
 from tests.lab.backends import KERNEL
 from tests.lab.keys import public_key_of
+from tests.lab.mesh import INTERFACE
 from tests.lab.owner import Owner
+from tests.lab.requirements import needs_lasting_tables
+from tests.lab.split_layout import start_wireguard
 
 pytestmark = [pytest.mark.root, pytest.mark.guards("F-100", "F-165")]
 

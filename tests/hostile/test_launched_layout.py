@@ -13,12 +13,12 @@ from dataclasses import dataclass, replace
 import pytest
 
 from privhelper.protocol import VERSION, Event, Op, Topic
-from tests.e2e.mesh import INTERFACE
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.hijacked_machine import HijackedMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA
 from tests.lab import until
+from tests.lab.mesh import INTERFACE
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root

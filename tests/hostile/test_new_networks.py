@@ -14,13 +14,13 @@ import pytest
 
 from privhelper.protocol import Event, Op
 from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import read_host
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import BETA, member, member_at
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import bound, until
+from tests.lab.mesh import managed_names
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root

@@ -13,7 +13,6 @@ import pytest
 from privhelper.owner import PROOF, Proof
 from privhelper.protocol import Op, Peer, Topic
 from privhelper.rules import PeerVerdict
-from tests.e2e.mesh import INTERFACE
 from tests.hostile.attack_case import Answered, Case, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, OWNER, RECORDS, REVOKED_KEYS, HelperMachine
@@ -21,6 +20,7 @@ from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, member, members
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
 from tests.lab.keys import public_key_of
+from tests.lab.mesh import INTERFACE
 from tests.lab.owner import Owner
 from wesher.agent.tunnels.helper_client import PinnedPolicy, encode_request
 from wesher.launcher.keys import NodeKeys

@@ -11,12 +11,12 @@ import pytest
 
 from privhelper.protocol import LEARNED, Event, Peer
 from privhelper.rules import PeerVerdict
-from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import read_host
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA, OWN_ADDRESSES, member, member_at, members
 from tests.hostile.peer_verdicts import ACCEPTED
+from tests.lab.mesh import managed_names
 
 pytestmark = pytest.mark.root
 

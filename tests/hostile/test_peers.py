@@ -16,7 +16,6 @@ import pytest
 from privhelper.addressing import derive
 from privhelper.protocol import LEARNED, Op, Peer
 from privhelper.rules import PeerVerdict
-from tests.e2e.mesh import public_key
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, member, member_at, name_for
@@ -31,6 +30,7 @@ from tests.hostile.operator_settings import (
     RESOLVER,
 )
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
+from tests.lab.mesh import public_key
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root

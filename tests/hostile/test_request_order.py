@@ -12,8 +12,6 @@ import pytest
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Op, Peer, Topic
-from tests.e2e.mesh import managed_names
-from tests.e2e.test_access_rules import needs_lasting_tables
 from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine, assert_consistent, get_overlay_addresses
@@ -22,6 +20,8 @@ from tests.hostile.hostile_agent import READ_PEERS, At, HostileAgent
 from tests.hostile.invented_members import ALPHA, ENDPOINT, NAME, OWN_ADDRESSES, members
 from tests.hostile.operator_settings import GATEWAY, HOST_ROUTE, NEXT_HOP, OTHERS_ROUTE, RESOLVER
 from tests.hostile.peer_verdicts import ACCEPTED
+from tests.lab.mesh import managed_names
+from tests.lab.requirements import needs_lasting_tables
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root

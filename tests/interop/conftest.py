@@ -8,7 +8,6 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
-from tests.e2e.labs import LABS, make_lab
 from tests.interop import build
 from tests.interop.go import GoPeers
 from tests.interop.local_cluster import LocalCluster
@@ -16,6 +15,7 @@ from tests.interop.loopback import Loopback
 from tests.interop.requirements import pytest_runtest_setup
 from tests.interop.serf import Serfs
 from tests.interop.watched_program import PEERS
+from tests.lab.fixtures import LABS, make_lab
 
 __all__ = ["make_lab", "pytest_runtest_setup"]
 

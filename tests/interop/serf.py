@@ -12,10 +12,10 @@ import subprocess
 from collections.abc import Sequence
 from typing import Any
 
-from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.complaints import complaints, has_written
 from tests.interop.watched_program import LivePeers, WatchedProgram
 from tests.lab import until
+from tests.lab.mesh import CLUSTER_KEY
 
 VSN = bytes((1, 5, 2, 2, 5, 5))
 """The versions that serf announces: first memberlist's, and then its own. These are 2 to 5, and it speaks 5."""

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from nacl.public import PrivateKey
 
-from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.mixed_cluster import Peer, overlay
 from tests.lab import Daemon, Node, until
+from tests.lab.mesh import CLUSTER_KEY
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
 
 SOURCE = (Path(__file__).parent / "large_cluster_member.py").read_text()

@@ -10,10 +10,10 @@ from itertools import count
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import managed_names, overlay_addresses, rename, start, status
 from tests.interop.go import GoPeer, GoPeers, WesherMeta
 from tests.interop.mixed_cluster import MISSED_AGENT, Peer, device
 from tests.lab import Lab, Node, until
+from tests.lab.mesh import managed_names, overlay_addresses, rename, start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

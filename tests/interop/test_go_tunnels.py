@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.homes import DIRECT_WITHIN_S, keep_pinging
-from tests.e2e.mesh import INTERFACE, public_key, read_counter, start, status
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import DEVICE_FILE, device, give_tunnels, overlay
 from tests.lab import Lab, Node, Pinging, Router, make_public, until
+from tests.lab.homes import DIRECT_WITHIN_S, keep_pinging
+from tests.lab.mesh import INTERFACE, public_key, read_counter, start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

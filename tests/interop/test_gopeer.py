@@ -7,10 +7,10 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.go import QUICK, GoPeer, GoPeers, WesherMeta, decode
 from tests.interop.loopback import Loopback
 from tests.lab import until
+from tests.lab.mesh import CLUSTER_KEY
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
 from wesher.common.metadata.node import MAX_ANNOUNCED_KEYS, AddressClaim, MetaFormat, NodeMeta, encode
 

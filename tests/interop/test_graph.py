@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import await_mesh, start
 from tests.interop.go import GoPeers, WesherMeta
 from tests.lab import Lab, until
+from tests.lab.mesh import await_mesh, start
 from wesher.common.wire.extensions import HandshakeRequest, encode_extensions
 
 pytestmark = [pytest.mark.root, pytest.mark.go]

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import states
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import MixedCluster
 from tests.lab import Lab, until
+from tests.lab.mesh import states
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

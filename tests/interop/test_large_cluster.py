@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import has_nothing_left, managed_names, start, states, status
 from tests.interop.go import GoPeer, GoPeers
 from tests.interop.mixed_cluster import Peer, device, overlay
 from tests.interop.silent_members import add_gateway, announce, make_silent_members
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.mesh import has_nothing_left, managed_names, start, states, status
 from wesher.common.config.timing import MAX_DEFERRAL_S
 
 pytestmark = pytest.mark.root

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.e2e.labs import LABS
-from tests.e2e.mesh import move, states
-from tests.e2e.split import Split, start_agent, start_split
 from tests.interop.go import Event, GoPeer, GoPeers
 from tests.interop.mixed_cluster import MISSED_AGENT, MixedCluster, device
 from tests.interop.watched_program import PEERS
 from tests.lab import Lab, until
+from tests.lab.fixtures import LABS
+from tests.lab.mesh import move, states
+from tests.lab.split_layout import Split, start_agent, start_split
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, ask, public_key, states, status
-from tests.e2e.split import as_user, helper_socket, start_wireguard
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import MISSED_AGENT, give_tunnels, overlay
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, ask, public_key, states, status
 from tests.lab.owners_computer import OWNER_KEY, approve_by_keys, settle_owner_on
 from tests.lab.pinging import Pinging
+from tests.lab.split_layout import as_user, helper_socket, start_wireguard
 from wesher.admin.control.command_answers import MemberList
 
 pytestmark = [pytest.mark.root, pytest.mark.go]

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import rename, start, status
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import MixedCluster
 from tests.lab import Lab, until
+from tests.lab.mesh import rename, start, status
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

@@ -8,13 +8,13 @@ from typing import Final
 import pytest
 
 from tests.deploy.machine import SUITES, MachineFactory
-from tests.e2e.mesh import move, rename
 from tests.kubernetes.cluster import Cluster
 from tests.kubernetes.machine import TOOLS
 from tests.kubernetes.witness import Witness
 from tests.kubernetes.workshop import Workshop
 from tests.lab import Lab, Node, pages
 from tests.lab.ci import needs
+from tests.lab.mesh import move, rename
 
 _DB1: Final = "192.168.77.100"
 

@@ -11,12 +11,12 @@ from typing import Final
 import pytest
 
 from tests.deploy.mesh import count_lost_packets
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, states
 from tests.kubernetes.files import list_commands
 from tests.kubernetes.machine import Machine
 from tests.kubernetes.witness import Witness, await_blocking, find_mesh_name, make_application, make_call
 from tests.kubernetes.workshop import Workshop, start_docker
 from tests.lab import Lab, Node, pages, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, states
 from tests.lab.routers import Router
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]

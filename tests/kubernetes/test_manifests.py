@@ -7,12 +7,12 @@ import shlex
 
 import pytest
 
-from tests.e2e.mesh import KEY_FILE, USERS, states
 from tests.kubernetes.cluster import Cluster
 from tests.kubernetes.files import kustomize, list_commands, patch_application
 from tests.kubernetes.machine import Machine
 from tests.kubernetes.witness import Witness, await_blocking, find_mesh_name, make_application
 from tests.lab import Node, until
+from tests.lab.mesh import KEY_FILE, USERS, states
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 

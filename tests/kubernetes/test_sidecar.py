@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.mesh import start, states, status
 from tests.kubernetes.cluster import Cluster
 from tests.kubernetes.files import kustomize, patch_application
 from tests.kubernetes.witness import Witness, find_mesh_name, make_application, make_call
 from tests.kubernetes.workshop import REGISTRY
 from tests.lab import Node, pages, until
+from tests.lab.mesh import start, states, status
 from tests.lab.owners_computer import approve_by_keys, prepare_owner, run_owner_on, settle_owner_on
 from tests.lab.terminal import SIGN, run_on_terminal
 

@@ -1,5 +1,5 @@
 """The hook for the marks `root` and `needs`. If a machine cannot run a test, the test is skipped, or fails in the CI
-(ci.py)."""
+(ci.py). The mark `needs_lasting_tables` always only skips."""
 
 import functools
 import os
@@ -13,6 +13,9 @@ from tests.lab.ci import skip_but_in_ci, stop_without_its_needs
 from tests.lab.namespaces import ENV
 
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "ip", "ping", "getent", "wireguard-go", "nft", "tc")
+
+HAS_LASTING_TABLES = tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 9)
+needs_lasting_tables = pytest.mark.skipif(not HAS_LASTING_TABLES, reason="without systemd, --allow needs Linux 6.9")
 
 
 @functools.cache

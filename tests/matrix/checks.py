@@ -16,8 +16,8 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from tests.e2e.guests import look_up
 from tests.lab import bound, until
+from tests.lab.guests import look_up
 from tests.matrix.computer import Computer
 from tests.matrix.traffic import ROUND_S, Flow
 from tests.matrix.world import World

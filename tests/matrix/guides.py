@@ -9,8 +9,8 @@ from typing import Final
 
 import tomlkit
 
-from tests.e2e.guests import FILE, connect, install_resolvconf
 from tests.lab import pages
+from tests.lab.guests import FILE, connect, install_resolvconf
 from tests.matrix.computer import Computer
 from tests.matrix.logins import open_logins
 from tests.matrix.sites import Cafe, CloudRegion, CloudWithDns, DataCenter, Home, HomeWithServer, Office

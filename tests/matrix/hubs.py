@@ -14,8 +14,8 @@ from typing import Final
 
 import tomlkit
 
-from tests.e2e.guests import FILE, connect
 from tests.lab import Node, bound, pages, until
+from tests.lab.guests import FILE, connect
 from tests.lab.terminal import run_on_terminal
 from tests.matrix.checks import HEAL_S, Checks
 from tests.matrix.computer import Computer

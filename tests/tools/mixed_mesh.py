@@ -21,8 +21,8 @@ from itertools import permutations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.e2e.mesh import INTERFACE, has_nothing_left, overlay_addresses, peer_keys, public_key
 from tests.lab import Lab, Node, until, wesher_command
+from tests.lab.mesh import INTERFACE, has_nothing_left, overlay_addresses, peer_keys, public_key
 from tests.tools.bench.node import Program
 
 STEP_TIMEOUT_S: Final = 90.0

@@ -14,9 +14,9 @@ from html import escape
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, managed_names, rename
 from tests.lab import Backbone, Lab, Node, Router, make_public, until, wesher_command
 from tests.lab.demo import add_users, describe_processes
+from tests.lab.mesh import CLUSTER_KEY_TEXT, KEY_FILE, managed_names, rename
 from tests.lab.terminal import run_on_terminal
 from wesher.common.output.screen import ERASE_LINE
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import peer_keys, start
 from tests.interop import silent_members
 from tests.lab import Lab, Router, until, wesher_command
+from tests.lab.mesh import peer_keys, start
 from tests.tools.bench import fleet
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.events import SLOT_S, Timetable

@@ -13,8 +13,8 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT
 from tests.lab import Daemon, Lab, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT
 from tests.lab.until import bound
 
 SHIPPED: Final = Path(__file__).parent.parent.parent / "dist" / "systemd"

@@ -8,16 +8,16 @@ from functools import partial
 import pytest
 
 from tests.contract import test_access_table
-from tests.e2e import labs, test_access_rules
-from tests.e2e.owned_mesh import OWNER, publish, start_approved
-from tests.lab import Lab, until
+from tests.e2e import test_access_rules
+from tests.lab import Lab, fixtures, until
 from tests.lab.datagrams import stream_datagrams
+from tests.lab.owned_daemons import OWNER, publish, start_approved
 from tests.vm import services
 from tests.vm.services import AGENT, HELPER, SOCKET, main_pid, run
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab = labs.make_lab
+make_lab = fixtures.make_lab
 bench = test_access_table.bench
 
 test_a_group_of_250_names_is_one_set = test_access_table.test_a_group_of_250_names_is_one_set

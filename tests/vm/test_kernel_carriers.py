@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e import labs
-from tests.e2e.hotel import assert_transfer_arrives, build_hotel, read_path
-from tests.e2e.mesh import start, status
-from tests.lab import Lab, until
+from tests.lab import Lab, fixtures, until
 from tests.lab.backends import KERNEL
+from tests.lab.hotel import assert_transfer_arrives, build_hotel, read_path
+from tests.lab.mesh import start, status
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab, lab = labs.make_lab, labs.lab
+make_lab, lab = fixtures.make_lab, fixtures.lab
 
 
 def test_a_laptop_joins_over_tcp_and_moves_to_udp_when_that_works(lab: Lab) -> None:

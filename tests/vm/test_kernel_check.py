@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, USERS, start, status
-from tests.e2e.split import as_user
 from tests.lab import Lab, Node, until
+from tests.lab.mesh import INTERFACE, USERS, start, status
+from tests.lab.split_layout import as_user
 from tests.vm.marker import WESHER
 
 pytestmark = pytest.mark.vm

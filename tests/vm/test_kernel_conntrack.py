@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.owned_mesh import OWNER, start_approved
 from tests.lab import Lab, pages
 from tests.lab.namespaces import inside
+from tests.lab.owned_daemons import OWNER, start_approved
 from tests.vm.services import run
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]

@@ -12,7 +12,8 @@ from functools import partial
 import pytest
 
 from tests.deploy.containers import Machine
-from tests.e2e.mesh import (
+from tests.lab import Lab, Node, until
+from tests.lab.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
     HELPER_UID,
@@ -23,7 +24,6 @@ from tests.e2e.mesh import (
     public_key,
     start,
 )
-from tests.lab import Lab, Node, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 

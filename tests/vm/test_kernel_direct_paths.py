@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e import labs
-from tests.e2e.homes import FALLBACK_S, SWITCH_S, assert_pauses_below, build_homes, keep_pinging
-from tests.e2e.mesh import count_relayed, status
-from tests.e2e.relayed_tcp import check_connection_follows_its_path
-from tests.e2e.roaming import check_flapping_route_keeps_session, check_laptop_returns_elsewhere
-from tests.lab import Kind, Lab, Pinging
+from tests.lab import Kind, Lab, Pinging, fixtures
+from tests.lab.homes import FALLBACK_S, SWITCH_S, assert_pauses_below, build_homes, keep_pinging
+from tests.lab.mesh import count_relayed, status
+from tests.lab.relayed_tcp import check_connection_follows_its_path
+from tests.lab.roaming import check_flapping_route_keeps_session, check_laptop_returns_elsewhere
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab, lab = labs.make_lab, labs.lab
+make_lab, lab = fixtures.make_lab, fixtures.lab
 
 FULL_SIZE = "-s", "1392"  # 1420 bytes with the headers, which only a direct path carries in one piece
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e import labs, test_gateway, test_gateways, test_guest_exit, test_guests, test_served_guests
-from tests.e2e.split import BOTH, HELPERS, PREPARE, Split, only, start_agent, start_helper, without
-from tests.lab import Lab, Node
+from tests.e2e import test_gateway, test_gateways, test_guest_exit, test_guests, test_served_guests
+from tests.lab import Lab, Node, fixtures
+from tests.lab.split_layout import BOTH, HELPERS, PREPARE, Split, only, start_agent, start_helper, without
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab, lab = labs.make_lab, labs.lab
+make_lab, lab = fixtures.make_lab, fixtures.lab
 guests, scene = test_guests.guests, test_guest_exit.scene
 served = test_served_guests.served
 

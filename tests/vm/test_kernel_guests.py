@@ -6,14 +6,15 @@ import pytest
 
 from tests.contract import test_access_guests
 from tests.contract.test_access_table import Bench, bench
-from tests.e2e import labs, test_admitted_guests, test_guest_expiry, test_guest_probes
+from tests.e2e import test_admitted_guests, test_guest_expiry, test_guest_probes
 from tests.e2e.test_served_guests import served
+from tests.lab import fixtures
 
 __all__ = ["bench", "served"]
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab = labs.make_lab
+make_lab = fixtures.make_lab
 
 test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail = (
     test_admitted_guests.test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail

@@ -12,10 +12,10 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import INTERFACE, await_mesh, has_nothing_left, managed_names, peer_keys, public_key, start, status
-from tests.e2e.split import PREPARE, start_agent, start_helper
 from tests.lab import Kind, Lab, Node, Pinging, Router, make_public, until
 from tests.lab.backends import AUTO
+from tests.lab.mesh import INTERFACE, await_mesh, has_nothing_left, managed_names, peer_keys, public_key, start, status
+from tests.lab.split_layout import PREPARE, start_agent, start_helper
 
 pytestmark = pytest.mark.vm
 

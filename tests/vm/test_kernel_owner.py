@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e import labs, test_clock_goes_back, test_owner, test_sleeping_laptop, test_stolen_node
-from tests.lab import Lab
+from tests.e2e import test_clock_goes_back, test_owner, test_sleeping_laptop, test_stolen_node
+from tests.lab import Lab, fixtures
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab, lab = labs.make_lab, labs.lab
+make_lab, lab = fixtures.make_lab, fixtures.lab
 
 test_a_node_joins_after_its_approval_and_not_before = test_owner.test_a_node_joins_after_its_approval_and_not_before
 test_a_node_behind_nat_gets_back_in_after_a_crash_has_set_its_clock_back = (

@@ -7,15 +7,14 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e import labs
-from tests.e2e.first_contact import connect_to_new_hidden_node
-from tests.e2e.mesh import await_mesh, start, status
-from tests.lab import Kind, Lab, Node, Router, make_public, until
+from tests.lab import Kind, Lab, Node, Router, fixtures, make_public, until
 from tests.lab.backends import KERNEL, USERSPACE
+from tests.lab.first_contact import connect_to_new_hidden_node
+from tests.lab.mesh import await_mesh, start, status
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab = labs.make_lab
+make_lab = fixtures.make_lab
 
 
 def find_relay(node: Node, other: Node) -> str | None:

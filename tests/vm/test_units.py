@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from security.privileges.asked import cannot_ask, stopped
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, peer_keys, start
-from tests.e2e.processes import descriptors, proc_status
 from tests.lab import Lab, Node, Pinging, until
+from tests.lab.mesh import CLUSTER_KEY_TEXT, managed_names, peer_keys, start
 from tests.lab.owner import Owner
+from tests.lab.processes import descriptors, proc_status
 from tests.vm import services
 from tests.vm.services import AGENT, HELPER, SOCKET, get_property, journal, main_pid, public_key, run
 

@@ -14,10 +14,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from tests.e2e.mesh import INTERFACE, managed_names, peer_keys
 from tests.interop.mixed_cluster import overlay
 from tests.interop.silent_members import SILENT, SilentMember, make_silent_members, start_announcer
 from tests.lab import Node, bound, until
+from tests.lab.mesh import INTERFACE, managed_names, peer_keys
 from wesher.agent.swim.config import SwimConfig, push_pull_interval
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.metadata.node import AddressClaim

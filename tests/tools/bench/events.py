@@ -13,8 +13,8 @@ from functools import partial
 from threading import Lock
 from typing import Final
 
-from tests.e2e.mesh import peer_keys
 from tests.lab import Daemon, Lab, Node, Router, until
+from tests.lab.mesh import peer_keys
 from tests.tools.bench.first_ping import make_server, time_first_pings
 from tests.tools.bench.node import Contender, Program
 from tests.tools.bench.table import Result

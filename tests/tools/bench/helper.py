@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from tests.e2e.mesh import overlay_addresses
-from tests.e2e.processes import all_of, proc_status
 from tests.lab import Lab, command_line, until
+from tests.lab.mesh import overlay_addresses
+from tests.lab.processes import all_of, proc_status
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.large_mesh import sleep_until, start_for_crowd
 from tests.tools.bench.node import Program, read_cpu_seconds, read_proportional_memory

@@ -12,10 +12,10 @@ from multiprocessing.pool import ThreadPool
 from threading import Semaphore
 from typing import Final
 
-from tests.e2e.mesh import INTERFACE
-from tests.e2e.owned_mesh import OWNER, publish
 from tests.lab import Lab, Node, until
 from tests.lab.internet import make_public
+from tests.lab.mesh import INTERFACE
+from tests.lab.owned_daemons import OWNER, publish
 from tests.lab.routers import Router
 from tests.tools.bench.node import Contender, Program, list_processes, read_status_mb
 from tests.tools.bench.table import Result

@@ -4,8 +4,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from tests.e2e.mesh import managed_names
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.mesh import managed_names
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.node import Program, cpu_seconds, read_memory
 from tests.tools.bench.table import Result

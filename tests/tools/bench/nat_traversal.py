@@ -12,9 +12,9 @@ from itertools import combinations_with_replacement
 from statistics import median
 from typing import Final
 
-from tests.e2e.homes import DIRECT_WITHIN_S, FALLBACK_S, SWITCH_S
 from tests.lab import Backbone, Kind, Lab, Router, make_public, until
 from tests.lab.backbone import STEADY_S
+from tests.lab.homes import DIRECT_WITHIN_S, FALLBACK_S, SWITCH_S
 from tests.lab.pinging import Exchange, find_longest_pause, read_exchanges
 from tests.tools.bench.node import Contender, run_iperf
 from tests.tools.bench.table import NO_TUNNEL, OVER, Result

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, peer_keys, pings_by_name
-from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
+from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, peer_keys, pings_by_name
+from tests.lab.owned_daemons import OWNED, approve
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.table import OURS, REFERENCE, Result
 from tests.tools.bench.tailscale import Tailscale

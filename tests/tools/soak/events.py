@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from privhelper.addressing import derive, is_edge
-from tests.e2e.mesh import overlay_addresses
+from tests.lab.mesh import overlay_addresses
 from tests.tools.soak.machine import SPLIT, Machine
 
 if TYPE_CHECKING:

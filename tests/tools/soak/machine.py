@@ -19,8 +19,10 @@ from subprocess import TimeoutExpired
 from typing import Final
 
 from privhelper.addressing import Network
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS, rename, status
-from tests.e2e.split import (
+from tests.lab import Daemon, Node, Router, bound, until, wesher_command
+from tests.lab.internet import attach
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS, rename, status
+from tests.lab.split_layout import (
     BOTH,
     HELPERS,
     as_user,
@@ -30,8 +32,6 @@ from tests.e2e.split import (
     start_wireguard,
     without,
 )
-from tests.lab import Daemon, Node, Router, bound, until, wesher_command
-from tests.lab.internet import attach
 from tests.tools.soak.log_check import complaints
 from tests.tools.soak.owner import NODE_KEY_FILE, MeshOwner
 

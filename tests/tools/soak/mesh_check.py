@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from privhelper.addressing import MAX_ATTEMPT, derive
-from tests.e2e.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes, status
+from tests.lab.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes, status
 from tests.tools.soak.machine import Machine
 
 BANNER = f"# ! managed automatically by wesher interface {INTERFACE}"

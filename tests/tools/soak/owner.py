@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive, is_edge
-from tests.e2e.mesh import INTERFACE, peer_keys
-from tests.e2e.owned_mesh import gossip_key_of, key_of, publish
 from tests.lab import Node, until
+from tests.lab.mesh import INTERFACE, peer_keys
+from tests.lab.owned_daemons import gossip_key_of, key_of, publish
 from tests.lab.owner import Owner
 
 NODE_KEY_FILE: Final = f"/var/lib/wesher-priv/{INTERFACE}.key"

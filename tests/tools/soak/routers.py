@@ -22,8 +22,8 @@ from random import Random, SystemRandom
 from statistics import median
 from typing import Final
 
-from tests.e2e.mesh import await_mesh, start
 from tests.lab import Kind, Lab, Node, Router, make_public, until
+from tests.lab.mesh import await_mesh, start
 
 PATIENCE_S: Final = 120.0
 """Seconds in which all members outside must reach those behind a router that has moved."""

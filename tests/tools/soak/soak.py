@@ -24,8 +24,8 @@ from threading import Event as Flag
 from typing import Final
 
 from privhelper.addressing import Network
-from tests.e2e.mesh import managed_names, overlay_addresses
 from tests.lab import Kind, Lab, Node, Router, bound, make_public, until, wesher_command
+from tests.lab.mesh import managed_names, overlay_addresses
 from tests.tools.soak import growth, log_check, mesh_check, recovery_limit
 from tests.tools.soak.events import EVENTS, draw
 from tests.tools.soak.growth import Growth

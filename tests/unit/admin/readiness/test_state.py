@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from tests.e2e.owned_mesh import OWNER
+from tests.lab.owned_daemons import OWNER
 from tests.unit.cli.saved_state import KEY, KEY_ONLY, KEY_TEXT, OTHER_KEY, save
 from wesher.admin.readiness import network
 from wesher.common.state.cluster_keys import ClusterKeys, advance_time, fingerprint, install_key, use_key

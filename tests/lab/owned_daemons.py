@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.mesh import ask, await_mesh, managed_names, peer_keys, public_key, send, start, status
 from tests.lab import Daemon, Node, until
 from tests.lab.faults import Wording, as_wording, expect_cause
+from tests.lab.mesh import ask, await_mesh, managed_names, peer_keys, public_key, send, start, status
 from tests.lab.owner import Owner, as_argument
 from wesher.admin.control.command_answers import AcceptedStatements, MemberList
 from wesher.common.wire.extensions import SignedStatement

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE
 from tests.lab import Daemon, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_wireguard_go
 from tests.lab.lab import wesher_command
+from tests.lab.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE
 from tests.lab.namespaces import command_line, is_asleep
 from wesher.common.config.options import HELPER_OPTIONS
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 import time
 
-from tests.e2e.mesh import latest_handshake, managed_names, public_key, start
 from tests.lab import Lab, Node, Router, bound
+from tests.lab.mesh import latest_handshake, managed_names, public_key, start
 from tests.lab.namespaces import inside
 
 PORT = 8080

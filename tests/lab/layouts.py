@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from tests.e2e.mesh import has_nothing_left, has_only_a_bare_link, start
-from tests.e2e.split import start_split
+from tests.lab.mesh import has_nothing_left, has_only_a_bare_link, start
+from tests.lab.split_layout import start_split
 
 
 class Running(Protocol):

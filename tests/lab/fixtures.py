@@ -1,4 +1,4 @@
-"""The fixtures `make_lab` and `lab`, which tests in other directories use too."""
+"""The fixtures `make_lab` and `lab`, for the live tests of any directory."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tests.lab.hosts import PLAIN
 from tests.lab.turns import host_of
 
 LABS = pytest.StashKey[list[Lab]]()
-HERE = Path(__file__).parent
+E2E = Path(__file__).parent.parent / "e2e"
 
 
 @pytest.fixture
 def make_lab(request: pytest.FixtureRequest) -> Iterator[Callable[[int], Lab]]:
     """Return a function that makes a lab of so many nodes. The host profile follows from the test's name."""
     labs = request.node.stash.setdefault(LABS, [])
-    # Tests in other directories use this fixture too, with plain machines. Go peers, for example, listen only on the
-    # address by which machines join them.
-    host = host_of(request.node) if request.path.parent == HERE else PLAIN
+    # Tests outside tests/e2e get plain machines. Go peers, for example, listen only on the address by which machines
+    # join them.
+    host = host_of(request.node) if request.path.parent == E2E else PLAIN
     backend = mark.args[0] if (mark := request.node.get_closest_marker("backend")) else None
     with ExitStack() as stack:
 

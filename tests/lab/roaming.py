@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
-from tests.e2e.homes import Homes, keep_pinging
-from tests.e2e.mesh import latest_handshake, public_key, states
-from tests.e2e.owned_mesh import list_members
 from tests.lab import Node, until
+from tests.lab.homes import Homes, keep_pinging
+from tests.lab.mesh import latest_handshake, public_key, states
+from tests.lab.owned_daemons import list_members
 
 
 @contextmanager
@@ -53,4 +54,4 @@ def check_laptop_returns_elsewhere(homes: Homes) -> None:
         until(lambda: states(homes.relay)[laptop.name] == "failed", 40, "the laptop is missed")
         homes.routers[0].move()
     for other in (homes.desk, homes.relay):
-        until(lambda other=other: laptop.ping(other.name), 10, f"the laptop reaches {other.name}")
+        until(partial(laptop.ping, other.name), 10, f"the laptop reaches {other.name}")

@@ -7,8 +7,8 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from tests.e2e.mesh import managed_names, status
 from tests.lab import Lab, Node, Router, bound, make_public, until
+from tests.lab.mesh import managed_names, status
 from tests.lab.namespaces import inside
 
 SERVER6 = "2a01:4f8:ffff::10"
@@ -62,7 +62,8 @@ def connect_only_by_ipv6(hotel: Hotel) -> None:
 
 
 def read_peer(node: Node, other: Node) -> dict[str, Any]:
-    return next(peer for peer in status(node)["peers"] if peer["name"] == other.name)
+    peers: list[dict[str, Any]] = status(node)["peers"]
+    return next(peer for peer in peers if peer["name"] == other.name)
 
 
 def read_path(node: Node, other: Node) -> tuple[str, str]:

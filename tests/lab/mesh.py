@@ -8,6 +8,7 @@ import json
 import re
 import socket
 from collections.abc import Callable, Sequence, Set
+from functools import partial
 from typing import Any, TypeVar
 
 from tests.lab import Daemon, Node, bound, until
@@ -50,26 +51,30 @@ def join_up(begin: Callable[..., T], nodes: Sequence[Node], *arguments: str) -> 
 
 def await_mesh(nodes: Sequence[Node]) -> None:
     """Wait until every node has every other node as a peer, and pings it by name through the overlay."""
+
+    def has_names(node: Node, names: Set[str]) -> bool:
+        return tunnelled_names(node) == names
+
     for node in nodes:
-        until(lambda n=node: status(n), 10, f"{node.name} is up")
+        until(partial(status, node), 10, f"{node.name} is up")
         others = {other.name for other in nodes if other is not node}
-        until(lambda n=node, o=others: tunnelled_names(n) == o, 10, f"{node.name} has {len(others)} names")
+        until(partial(has_names, node, others), 10, f"{node.name} has {len(others)} names")
     for node in nodes:
         for other in nodes:
             if other is not node:
-                until(lambda n=node, o=other: pings_by_name(n, o), 5, f"{node.name} pings {other.name}")
+                until(partial(pings_by_name, node, other), 5, f"{node.name} pings {other.name}")
 
 
 def await_direct_paths(nodes: Sequence[Node]) -> None:
     """Wait until none of these nodes needs a relay to reach another, so that cutting a link affects only its ends."""
     names = {node.name for node in nodes}
 
-    def list_paths(node: Node) -> dict[str, str]:
-        return {peer["name"]: peer["path"] for peer in status(node)["peers"] if peer["name"] in names}
+    def has_direct_paths(node: Node) -> bool:
+        paths = {peer["name"]: peer["path"] for peer in status(node)["peers"] if peer["name"] in names}
+        return paths == dict.fromkeys(names - {node.name}, "direct")
 
     for node in nodes:
-        direct = dict.fromkeys(names - {node.name}, "direct")
-        until(lambda n=node, d=direct: list_paths(n) == d, 10, f"the tunnels of {node.name} are direct")
+        until(partial(has_direct_paths, node), 10, f"the tunnels of {node.name} are direct")
 
 
 def pings_by_name(node: Node, other: Node) -> bool:

@@ -7,8 +7,8 @@ import re
 from collections import Counter
 from pathlib import Path
 
-from tests.e2e.layouts import Running
 from tests.lab import children
+from tests.lab.layouts import Running
 from wesher.common.service.running_helper import SETTINGS_DIRECTORY
 
 HELPER_DESCRIPTORS = {

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import permutations
 from typing import Final
 
-from tests.e2e.mesh import INTERFACE, await_mesh, count_relayed, public_key, read_counter, read_metrics, start, status
 from tests.lab import Backbone, Kind, Lab, Node, Pinging, Router, bound, connect_ipv6, make_public, until
 from tests.lab.backbone import DELAY_S
+from tests.lab.mesh import INTERFACE, await_mesh, count_relayed, public_key, read_counter, read_metrics, start, status
 from tests.lab.namespaces import inside
 from tests.lab.pinging import Exchange, find_longest_pause
 

@@ -6,9 +6,9 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from tests.e2e.homes import FALLBACK_S, Homes
-from tests.e2e.mesh import INTERFACE, count_arrived
 from tests.lab import Node, bound, until
+from tests.lab.homes import FALLBACK_S, Homes
+from tests.lab.mesh import INTERFACE, count_arrived
 
 TRANSFER_BYTES: Final = 1_000_000
 GOSSIP_FRAGMENTS: Final = 20  # a transfer would make over a thousand
