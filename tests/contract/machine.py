@@ -20,7 +20,7 @@ from wesher.launcher.wireguard import link
 SET_UP = "mount -t tmpfs tmpfs /run; mkdir /run/wireguard; ip link set lo up"
 
 
-class Machine:
+class NamespaceMachine:
     """A network in which a test can start a wireguard-go for each interface."""
 
     def __init__(self, namespaces: Namespaces) -> None:
@@ -47,12 +47,12 @@ class Machine:
 
 
 @pytest.fixture
-def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[NamespaceMachine]:
     """Yield a separate network. The test is in it."""
     namespaces = Namespaces(SET_UP)
     try:
         with inside(namespaces):
-            made = Machine(namespaces)
+            made = NamespaceMachine(namespaces)
             monkeypatch.setattr(link, "UAPI_DIRECTORY", str(made.wireguard_directory))
             names = [name for _, name in socket.if_nameindex()]
             assert names == ["lo"], "this is not a separate network"

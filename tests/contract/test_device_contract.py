@@ -26,7 +26,7 @@ from tests.contract.device_contract import (
     set_peers,
 )
 from tests.contract.fakes import FakeDevice, public_half
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
@@ -139,7 +139,7 @@ def make_fake() -> Iterator[Subject]:
 
 
 @pytest.fixture
-def make_userspace(machine: Machine) -> AbstractContextManager[Subject]:
+def make_userspace(machine: NamespaceMachine) -> AbstractContextManager[Subject]:
     """Return a context manager that starts a wireguard-go for the test. It ends with the namespaces."""
 
     @contextmanager
@@ -168,7 +168,7 @@ def test_wireguard_go_satisfies_the_contract(check: Claim, make_userspace: Abstr
 
 
 @pytest.mark.root
-def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(machine: Machine) -> None:
+def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(machine: NamespaceMachine) -> None:
     """Here another program uses the port. The error has a number."""
     machine.start_wireguard(INTERFACE)
     machine.ip(f"link set {INTERFACE} up")  # otherwise it does not listen yet
@@ -184,7 +184,7 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(mac
 
 
 @pytest.mark.root
-def test_the_connection_is_readable_when_wireguard_go_ends(machine: Machine) -> None:
+def test_the_connection_is_readable_when_wireguard_go_ends(machine: NamespaceMachine) -> None:
     """The helper waits for this. wireguard-go ends when its link is deleted."""
     machine.start_wireguard(INTERFACE)
     with link.connect_uapi(INTERFACE) as uapi:

@@ -17,7 +17,7 @@ import pytest
 from privhelper.addressing import MAX_ATTEMPT, Address
 from privhelper.rules import own_address
 from tests.contract.device_contract import PINNED
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from tests.lab import bound, until
 from wesher.launcher.wireguard.link import open_rtnetlink
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
@@ -30,7 +30,7 @@ TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 
 
 @pytest.fixture
-def tun(machine: Machine) -> Iterator[int]:
+def tun(machine: NamespaceMachine) -> Iterator[int]:
     """Yield the descriptor of a TUN device that is up."""
     with open("/dev/net/tun", "r+b", buffering=0) as device:
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", NAME.encode(), IFF_TUN | IFF_NO_PI))
@@ -58,7 +58,9 @@ def make_packet(source: Address, source_port: int, destination: Address) -> byte
 
 
 @pytest.mark.parametrize("overlay", ["10.0.0.0/8", "fd00::/8"])
-def test_only_wireguard_to_wireguard_at_an_own_address_is_dropped(machine: Machine, tun: int, overlay: str) -> None:
+def test_only_wireguard_to_wireguard_at_an_own_address_is_dropped(
+    machine: NamespaceMachine, tun: int, overlay: str
+) -> None:
     """`other` stands for a host behind a gateway. It was this node's own address before a restart, so the new filter
     must have replaced the old one."""
     net = ip_network(overlay)

@@ -30,7 +30,7 @@ from privhelper.routes import TUNNEL_METRIC, Routes
 from privhelper.rtnetlink import DELETE_ROUTE, NEW_ADDRESS, NEW_ROUTE, HostLink
 from privhelper.rules import PeerVerdict, Surroundings, is_local_address
 from privhelper.wireguard import UserspaceDevice
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from tests.lab import until
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
@@ -60,7 +60,7 @@ def ip(*arguments: str) -> Any:
 
 
 @pytest.fixture
-def netlink(machine: Machine) -> Iterator[Netlink]:
+def netlink(machine: NamespaceMachine) -> Iterator[Netlink]:
     """Yield the helper's netlink connection. It is opened in the network of the test."""
     with closing(links.open_rtnetlink()) as opened:
         yield opened
@@ -69,7 +69,7 @@ def netlink(machine: Machine) -> Iterator[Netlink]:
 
 
 @pytest.fixture
-def index(machine: Machine, netlink: Netlink) -> int:
+def index(machine: NamespaceMachine, netlink: Netlink) -> int:
     """Return the index of a TUN device that wireguard-go has made."""
     machine.start_wireguard(NAME)
     found = links.find_link(netlink, NAME)
@@ -233,7 +233,7 @@ def test_the_address_can_be_used_at_once(link: Link, overlay: tuple[Network, lis
 
 
 def test_an_address_that_another_program_has_removed_can_be_replaced(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """A missing old address is no error."""
     first, second, *_ = overlay[1]
@@ -264,7 +264,7 @@ def test_routes_are_host_routes_marked_static(link: Link, overlay: tuple[Network
 
 
 def test_a_route_that_another_program_has_removed_causes_no_error(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """The other routes are still removed."""
     peers = overlay[1][1:4]
@@ -309,7 +309,7 @@ def test_a_peers_route_has_a_smaller_mtu_while_it_is_relayed(
 
 
 def test_a_change_of_path_keeps_the_peer_routed_and_foreign_routes_intact(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine, netlink: Netlink
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine, netlink: Netlink
 ) -> None:
     """The foreign route has our metric, and would take over if ours were gone for a moment."""
     own, peer, *_ = overlay[1]
@@ -341,7 +341,7 @@ def test_a_link_can_be_deleted_twice(link: Link, overlay: tuple[Network, list[Ad
 
 
 def test_a_deleted_link_gets_no_address_and_no_route(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """The caller gets the error of the kernel, even if another link has the same name now."""
     link.assign(overlay[1][0])
@@ -376,7 +376,7 @@ def everything() -> tuple[Any, set[str], set[str]]:
 
 @pytest.mark.parametrize("what", FOREIGN)
 def test_a_foreign_change_is_repaired_and_reported(
-    what: str, link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    what: str, link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """Other effects of the change are repaired, too. For example, a link that goes down loses its routes."""
     own, *peers = overlay[1]
@@ -390,7 +390,7 @@ def test_a_foreign_change_is_repaired_and_reported(
 
 
 def test_addresses_and_routes_that_others_add_to_the_link_are_kept(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """An operator may need them."""
     own, peer, theirs, other, _ = overlay[1]
@@ -404,7 +404,7 @@ def test_addresses_and_routes_that_others_add_to_the_link_are_kept(
 
 @pytest.mark.guards("F-71")
 def test_a_link_of_the_administrator_is_emptied_at_the_start_and_at_the_end(
-    netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: Machine
+    netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """The start removes what an earlier run has left. The end removes what this run has added. The link itself
     stays."""
@@ -488,7 +488,7 @@ def test_a_host_without_networks_has_only_its_loopback_addresses(netlink: Netlin
 def test_networks_of_other_links_are_found_if_they_are_inside_the_overlay_net(
     netlink: Netlink,
     index: int,
-    machine: Machine,
+    machine: NamespaceMachine,
     net: Network,
     commands: list[str],
     found: list[str],
@@ -537,7 +537,7 @@ HALVES = ("route add 10.0.0.0/9 dev lan proto dhcp", "route add 10.128.0.0/9 dev
     ],
 )  # fmt: skip
 def test_configured_networks_are_separate_from_those_that_appeared_by_themselves(
-    netlink: Netlink, index: int, machine: Machine, net: Network, commands: list[str], expected: dict[str, str]
+    netlink: Netlink, index: int, machine: NamespaceMachine, net: Network, commands: list[str], expected: dict[str, str]
 ) -> None:
     """DHCP clients and the kernel add addresses with a lifetime, and routes of every protocol except "static"."""
     machine.ip(*LAN, *commands)
@@ -548,14 +548,14 @@ def test_configured_networks_are_separate_from_those_that_appeared_by_themselves
 
 
 @pytest.mark.guards("F-29")
-def test_a_gateway_of_the_other_family_is_found(netlink: Netlink, index: int, machine: Machine) -> None:
+def test_a_gateway_of_the_other_family_is_found(netlink: Netlink, index: int, machine: NamespaceMachine) -> None:
     """An IPv4 network can be behind an IPv6 router."""
     machine.ip(*LAN, "route add 10.7.0.0/16 via inet6 fd09::1 dev lan onlink")
     assert {"fd09::1/128"} == get_blocked_networks(surroundings(netlink, index, NET6))
     assert {"10.7.0.0/16"} == get_blocked_networks(surroundings(netlink, index, NET))
 
 
-def test_the_addresses_of_all_links_are_found(netlink: Netlink, index: int, machine: Machine) -> None:
+def test_the_addresses_of_all_links_are_found(netlink: Netlink, index: int, machine: NamespaceMachine) -> None:
     """No endpoint may be one of them. The net does not matter, and an address that an operator has added to the
     helper's link counts, too."""
     machine.ip(
@@ -586,7 +586,7 @@ def list_refused(link: Link, *endpoints: str) -> dict[Address, PeerVerdict]:
     ],
 )
 def test_an_endpoint_that_belongs_to_this_host_is_refused(
-    link: Link, machine: Machine, commands: list[str], inside: list[str], out: list[str]
+    link: Link, machine: NamespaceMachine, commands: list[str], inside: list[str], out: list[str]
 ) -> None:
     """The endpoint is an address of the host, a broadcast address, or in a range that is routed to the host itself."""
     machine.ip(*LAN, "address add 192.168.7.1/25 brd + dev lan", *commands)
@@ -612,7 +612,7 @@ def test_an_endpoint_that_belongs_to_this_host_is_refused(
     ],
 )
 def test_an_endpoint_behind_the_helpers_own_link_is_refused(
-    link: Link, machine: Machine, commands: list[str], tunnelled: list[str], past: list[str]
+    link: Link, machine: NamespaceMachine, commands: list[str], tunnelled: list[str], past: list[str]
 ) -> None:
     """Packets to this endpoint would go into the tunnel that carries them."""
     machine.ip(*LAN, "address add 192.168.7.1/24 dev lan", *(command.format(name=NAME) for command in commands))
@@ -621,7 +621,7 @@ def test_an_endpoint_behind_the_helpers_own_link_is_refused(
 
 
 def test_only_other_programs_routes_count_as_changes(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """Otherwise each new peer would make the helper read all routes again."""
     _, peer, theirs, *_ = overlay[1]
@@ -635,7 +635,7 @@ def test_only_other_programs_routes_count_as_changes(
 
 
 def test_the_kernel_keeps_only_the_helpers_own_route_changes_from_it(
-    netlink: Netlink, link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    netlink: Netlink, link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     _, peer, theirs, other, *_ = overlay[1]
     with subscribe_to_changes(netlink) as changes:
@@ -665,7 +665,7 @@ def test_resolvers_inside_the_overlay_net_are_found(netlink: Netlink, index: int
 
 @pytest.mark.guards("F-173")
 def test_an_address_that_another_running_instance_has_blocked_is_not_free(
-    netlink: Netlink, index: int, machine: Machine
+    netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
     """Its name is held there. Routes without a link may be our own, from before the interface was renamed."""
     address = ip_address("10.1.1.2")
@@ -679,7 +679,7 @@ def test_an_address_that_another_running_instance_has_blocked_is_not_free(
 
 
 def test_only_single_addresses_count_on_the_links_of_other_instances(
-    netlink: Netlink, index: int, machine: Machine
+    netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
     """Another instance may use the same overlay net. Its link has the same alias."""
     machine.ip(
@@ -698,7 +698,9 @@ def test_only_single_addresses_count_on_the_links_of_other_instances(
 
 
 @pytest.mark.guards("F-03", "T-11")
-def test_an_existing_route_is_never_replaced(link: Link, netlink: Netlink, index: int, machine: Machine) -> None:
+def test_an_existing_route_is_never_replaced(
+    link: Link, netlink: Netlink, index: int, machine: NamespaceMachine
+) -> None:
     """The operator's route stays. Its address is found when the networks are read the next time."""
     machine.ip(*LAN, "route add blackhole 10.66.66.66", "route add 10.66.66.67 dev lan")
     before = ip("route")
@@ -727,7 +729,7 @@ def nets_around(address: Address) -> tuple[str, str]:
 
 
 def test_an_address_without_its_tunnel_leads_nowhere(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """This holds when its route is removed, and when the link is deleted. It ends when the address is opened."""
     own, *peers, last = overlay[1]
@@ -747,7 +749,7 @@ def test_an_address_without_its_tunnel_leads_nowhere(
 
 
 def test_the_nodes_own_address_leads_nowhere_once_it_is_gone(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """Until then, its blocking route doesn't keep local programs from it."""
     first, second, *_ = overlay[1]
@@ -764,7 +766,7 @@ def test_the_nodes_own_address_leads_nowhere_once_it_is_gone(
 @pytest.mark.parametrize("metric", ["", "metric 3", "metric 100", "metric 1024"])
 @pytest.mark.parametrize("proto", ["dhcp", "ra", "boot"])
 def test_no_dhcp_client_can_take_the_address_of_a_peer(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine, metric: str, proto: str
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine, metric: str, proto: str
 ) -> None:
     """Neither a small network nor a host route has priority over the tunnel. A closed address is also safe."""
     own, peer, gone, *_ = overlay[1]
@@ -781,7 +783,7 @@ def test_no_dhcp_client_can_take_the_address_of_a_peer(
 
 @pytest.mark.guards("F-68")
 def test_a_foreign_route_in_front_of_the_helpers_routes_is_moved_behind_them(
-    netlink: Netlink, index: int, machine: Machine
+    netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
     """ConnMan adds such a route to a nameserver, and a stranger chooses its address. A route of another instance stays
     in front."""
@@ -801,7 +803,7 @@ def test_a_foreign_route_in_front_of_the_helpers_routes_is_moved_behind_them(
 
 @pytest.mark.guards("F-89")
 def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """Tailscale and wg-quick have such tables. The other VPN keeps the other addresses of the overlay net. After a
     stop, it has all of them again."""
@@ -844,7 +846,7 @@ def test_each_instance_has_its_own_routing_rule(
     assert 1 == len([row for row in ip(f"-{overlay[0].version}", "rule") if row in rules])
 
 
-def test_a_gateway_can_have_a_closed_address(link: Link, machine: Machine) -> None:
+def test_a_gateway_can_have_a_closed_address(link: Link, machine: NamespaceMachine) -> None:
     """The hosts behind the gateway must be reachable, even if a member had this address."""
     gateway = ip_address("10.5.0.7")
     link.route([gateway])
@@ -854,7 +856,7 @@ def test_a_gateway_can_have_a_closed_address(link: Link, machine: Machine) -> No
 
 
 def test_a_closed_address_that_another_program_opens_is_closed_again(
-    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """If the address has a tunnel, the closing route is put behind the tunnel's route."""
     own, peer, gone, *_ = overlay[1]
@@ -871,7 +873,7 @@ def test_a_closed_address_that_another_program_opens_is_closed_again(
 
 
 def test_a_new_start_takes_over_only_the_closed_addresses_of_its_own_instance(
-    netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: Machine
+    netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """Another instance may use the same overlay net, and its members may have the same addresses."""
     mine, theirs, both, *_ = overlay[1]
@@ -920,7 +922,7 @@ def test_the_next_helper_takes_over_the_address_and_the_routes_of_the_last_one(
 
 
 def test_every_inherited_peer_is_listed_and_its_address_blocked(
-    link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink, index: int, machine: Machine
+    link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
     """Routes into a former overlay net are removed, and a gateway's subnet doesn't pass for its address."""
     net, (own, routed, unrouted, idle, _) = overlay
@@ -1016,7 +1018,7 @@ def accepting(netlink: Netlink, index: int, overlay: tuple[Network, list[Address
 
 
 def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
-    accepting: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """Its two routes exist from the first check on, also without an address and without a peer. Each other program can
     remove the first one, and then no packet leaves in clear. The next check repairs it."""
@@ -1044,7 +1046,7 @@ def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
 
 
 def test_a_local_network_with_the_same_numbers_wins(
-    accepting: Link, overlay: tuple[Network, list[Address]], machine: Machine
+    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """So a node in the network itself talks to its neighbours directly. This also holds for a slow link: NetworkManager
     gives 600 to wireless ones."""
@@ -1056,7 +1058,7 @@ def test_a_local_network_with_the_same_numbers_wins(
 
 @pytest.mark.parametrize("number", [0, 2], ids=["subnet", "single address"])
 def test_an_accepted_network_is_reached_directly_only_while_the_host_is_attached_to_it(
-    accepting: Link, overlay: tuple[Network, list[Address]], machine: Machine, number: int
+    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine, number: int
 ) -> None:
     """The host's own subnet is wider, so the accepted prefix would win."""
     networks = ACCEPTED[overlay[0].version]
@@ -1108,7 +1110,7 @@ def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
 
 
 def test_a_link_of_the_administrator_loses_its_routes_to_networks(
-    netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: Machine
+    netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """The kernel removes them only with the link, or with its last IPv4 address."""
     link = make_link(netlink, index, overlay[0], keep=True, accepted=ACCEPTED[overlay[0].version])
@@ -1136,7 +1138,7 @@ def test_the_next_start_removes_only_networks_that_are_not_accepted_any_more(
 
 
 def test_two_instances_can_accept_the_same_network(
-    accepting: Link, netlink: Netlink, overlay: tuple[Network, list[Address]], machine: Machine
+    accepting: Link, netlink: Netlink, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """One of them gets the packets. If it ends, the other one does."""
     machine.start_wireguard("wgother")

@@ -14,7 +14,7 @@ import pytest
 from privhelper.protocol import LEARNED, Peer
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.device_contract import PINNED, Device, set_peers
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.root
 
 
 @pytest.fixture
-def far(machine: Machine) -> Iterator[Machine]:
+def far(machine: NamespaceMachine) -> Iterator[NamespaceMachine]:
     """Yield a machine that is connected to the one of the test by a wire."""
     with wired(machine) as made:
         yield made
@@ -40,12 +40,12 @@ def restart(device: UserspaceDevice, private_key: bytes) -> None:
 @pytest.mark.smoke
 @pytest.mark.parametrize("families", FAMILIES)
 def test_packets_pass_through_wireguard_go(
-    families: str, machine: Machine, far: Machine, monkeypatch: pytest.MonkeyPatch
+    families: str, machine: NamespaceMachine, far: NamespaceMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The overlay and the underlay can each have IPv4 or IPv6."""
     with ExitStack() as opened:
 
-        def make(there: Machine, private_key: bytes) -> Device:
+        def make(there: NamespaceMachine, private_key: bytes) -> Device:
             monkeypatch.setattr(link, "UAPI_DIRECTORY", str(there.wireguard_directory))
             there.start_wireguard(INTERFACE)
             uapi = opened.enter_context(link.connect_uapi(INTERFACE))
@@ -56,7 +56,7 @@ def test_packets_pass_through_wireguard_go(
         check_traffic(families, machine, far, make, Backend.USERSPACE)
 
 
-def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: Machine) -> None:
+def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: NamespaceMachine) -> None:
     """It deadlocks if its key changes while it handles a response, which made a stop hang for 20 s and then fail. The
     other peers widen that window, and the reset comes a little later each time."""
     loopback, overlay, far_key = IPv4Address("127.0.0.1"), IPv4Address("10.9.0.1"), os.urandom(32)

@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
 from tests.contract.device_contract import Device, set_peers
-from tests.contract.machine import SET_UP, Machine
+from tests.contract.machine import SET_UP, NamespaceMachine
 from tests.lab.keys import public_key_of
 from tests.lab.namespaces import Namespaces, inside
 from wesher.common.host.wireguard import Backend, parse_peers
@@ -33,18 +33,22 @@ WITHIN = 20  # seconds for the handshake, one packet, and its answer
 
 
 @contextmanager
-def wired(near: Machine) -> Iterator[Machine]:
+def wired(near: NamespaceMachine) -> Iterator[NamespaceMachine]:
     """Yield a machine at the other end of a wire. This thread stays in its network."""
     namespaces = Namespaces(SET_UP)
     try:
         near.ip(f"link add lan type veth peer name lan netns {namespaces.pid}")
-        yield Machine(namespaces)
+        yield NamespaceMachine(namespaces)
     finally:
         namespaces.close()
 
 
 def check_traffic(
-    families: str, near: Machine, far: Machine, make: Callable[[Machine, bytes], Device], backend: Backend
+    families: str,
+    near: NamespaceMachine,
+    far: NamespaceMachine,
+    make: Callable[[NamespaceMachine, bytes], Device],
+    backend: Backend,
 ) -> None:
     """Check that a ping passes, and that both devices have counted it. The second one does not know the first one's
     endpoint, and learns it. No packet is lost while a peer is set again.

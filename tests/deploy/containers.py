@@ -86,7 +86,7 @@ def cgroups() -> tuple[str, str]:
     return " ".join(fields[0] for fields in lines if fields[0] in used), "runc"
 
 
-class Machine:
+class PodmanMachine:
     """A machine of the lab with podman."""
 
     def __init__(self, node: Node) -> None:

@@ -43,7 +43,7 @@ def test_a_port_that_podman_publishes_is_only_open_to_the_nodes_that_a_rule_name
             rename(node, name)
         database.run("sh", "-ec", MAKE_ROOT)
         options = "--publish=5432:8000", "--publish=22:8000", "--volume=/usr:/usr:ro", "--rootfs", "/run/root"
-        containers.Machine(database).podman("run", "--detach", *options, "/usr/bin/python3", "-m", "http.server")
+        containers.PodmanMachine(database).podman("run", "--detach", *options, "/usr/bin/python3", "-m", "http.server")
         start_approved(database, "--allow", "web*:5432,admin*:22")
         for node in (web, admin):
             start(node, *OWNED, "--join", database.address)

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tests.deploy.containers import READ_ONLY, RECIPES, Machine, images
+from tests.deploy.containers import READ_ONLY, RECIPES, PodmanMachine, images
 from tests.lab import Lab, Node, Pinging, pages, until
 from tests.lab.mesh import (
     AGENT_UID,
@@ -87,13 +87,13 @@ def built() -> Iterator[None]:
 
 
 @pytest.fixture
-def machines(built: None) -> Iterator[Callable[[int], list[Machine]]]:
+def machines(built: None) -> Iterator[Callable[[int], list[PodmanMachine]]]:
     """Return a function that makes so many machines with podman. They disappear after the test."""
     labs: list[Lab] = []
 
-    def make(size: int) -> list[Machine]:
+    def make(size: int) -> list[PodmanMachine]:
         labs.append(Lab(size).__enter__())
-        return [Machine(node) for node in labs[-1].nodes]
+        return [PodmanMachine(node) for node in labs[-1].nodes]
 
     yield make
     for lab in labs:
@@ -115,7 +115,7 @@ LIKE_DOCKER = HelperForm(
 LIKE_PODMAN = HelperForm(f"{HELPER_UID}:{HELPER_UID}", LIKE_DOCKER.capabilities)
 
 
-def start_wireguard(machine: Machine, user: str) -> None:
+def start_wireguard(machine: PodmanMachine, user: str) -> None:
     """Start a container with wireguard-go, because this host's kernel may have no WireGuard. The helper uses its
     link."""
     options = ("--cap-add=NET_ADMIN", f"--user={user}", "--device=/dev/net/tun", WIREGUARD)
@@ -123,7 +123,7 @@ def start_wireguard(machine: Machine, user: str) -> None:
     until(lambda: INTERFACE in machine.node.links(), 20, "wireguard-go has made its link")
 
 
-def start_helper(machine: Machine, form: HelperForm, *options: str) -> None:
+def start_helper(machine: PodmanMachine, form: HelperForm, *options: str) -> None:
     """Start the helper's container, with the hosts file of the machine."""
     machine.node.run("chown", form.user, "/etc/hosts")
     volumes = (
@@ -140,7 +140,7 @@ def start_helper(machine: Machine, form: HelperForm, *options: str) -> None:
     )
 
 
-def start_agent(machine: Machine, *options: str, command: tuple[str, ...] = ()) -> None:
+def start_agent(machine: PodmanMachine, *options: str, command: tuple[str, ...] = ()) -> None:
     """Start the agent's container, with the cluster key as a secret. It can write only its state, its control socket
     and the hosts file."""
     machine.node.run("mkdir", "-p", "/etc/wesher")
@@ -152,26 +152,26 @@ def start_agent(machine: Machine, *options: str, command: tuple[str, ...] = ()) 
     machine.start("agent", "localhost/wesher-agent", *mounts, *volumes, environment, *options, command=command)
 
 
-def start(machine: Machine, form: HelperForm, *join: str) -> None:
+def start(machine: PodmanMachine, form: HelperForm, *join: str) -> None:
     """Start all three containers on one network."""
     start_wireguard(machine, form.user)
     start_helper(machine, form)
     start_agent(machine, command=join)
 
 
-def status(machine: Machine) -> dict[str, Any]:
+def status(machine: PodmanMachine) -> dict[str, Any]:
     """Return the answer of `wesher status --json` in the agent's container."""
     answer = json.loads(machine.inside("agent", "wesher", "status", "--json").stdout)
     assert isinstance(answer, dict)
     return answer
 
 
-def states(machine: Machine) -> dict[str, str]:
+def states(machine: PodmanMachine) -> dict[str, str]:
     """Return the gossip state of each other member by name."""
     return {peer["name"]: peer["state"] for peer in status(machine)["peers"]}
 
 
-def await_mesh(*machines: Machine) -> None:
+def await_mesh(*machines: PodmanMachine) -> None:
     """Wait until each machine pings each other machine by name."""
     for machine in machines:
         others = [other for other in machines if other is not machine]
@@ -181,7 +181,7 @@ def await_mesh(*machines: Machine) -> None:
             until(partial(machine.node.ping, name), 10, f"it pings {name}")
 
 
-def has_names(machine: Machine, others: list[Machine]) -> bool:
+def has_names(machine: PodmanMachine, others: list[PodmanMachine]) -> bool:
     """Return whether the hosts file of the machine has exactly these names. With the guide's suffix, it has its own
     too."""
     names = managed_names(machine.node).keys() - {f"{machine.node.name}.mesh"}
@@ -189,7 +189,7 @@ def has_names(machine: Machine, others: list[Machine]) -> bool:
 
 
 @pytest.fixture
-def pair(machines: Callable[[int], list[Machine]]) -> tuple[Machine, Machine]:
+def pair(machines: Callable[[int], list[PodmanMachine]]) -> tuple[PodmanMachine, PodmanMachine]:
     """Return a mesh of two machines. One helper runs as in docker, the other as in podman."""
     first, second = machines(2)
     start(first, LIKE_DOCKER)
@@ -198,7 +198,7 @@ def pair(machines: Callable[[int], list[Machine]]) -> tuple[Machine, Machine]:
     return first, second
 
 
-def mounts(machine: Machine, name: str) -> dict[str, str]:
+def mounts(machine: PodmanMachine, name: str) -> dict[str, str]:
     """Return the writable mounts of a container's first process: the file system of each mount point."""
     found = {}
     for line in machine.read(f"/proc/{machine.pid(name)}/mountinfo").splitlines():
@@ -208,13 +208,15 @@ def mounts(machine: Machine, name: str) -> dict[str, str]:
     return found
 
 
-def data_plane(machine: Machine) -> tuple[object, ...]:
+def data_plane(machine: PodmanMachine) -> tuple[object, ...]:
     """Return the state that a restart of the agent must not change."""
     node: Node = machine.node
     return public_key(node), peer_keys(node), overlay_routes(node), managed_names(node)
 
 
-def test_any_user_in_the_agents_container_sees_the_mesh_but_not_its_key(pair: tuple[Machine, Machine]) -> None:
+def test_any_user_in_the_agents_container_sees_the_mesh_but_not_its_key(
+    pair: tuple[PodmanMachine, PodmanMachine],
+) -> None:
     """That includes uid 0, which has no capabilities there."""
     machine = pair[0]
     address = machine.inside("agent", "wesher", "ip").stdout.strip()
@@ -225,7 +227,7 @@ def test_any_user_in_the_agents_container_sees_the_mesh_but_not_its_key(pair: tu
 
 
 def test_the_agents_container_has_no_capability_and_the_helpers_has_one(
-    pair: tuple[Machine, Machine],
+    pair: tuple[PodmanMachine, PodmanMachine],
 ) -> None:
     """The kernel refuses all changes of the network that the agent tries. It allows them for the helper."""
     for machine, form in zip(pair, (LIKE_DOCKER, LIKE_PODMAN), strict=True):
@@ -252,7 +254,7 @@ def test_the_agents_container_has_no_capability_and_the_helpers_has_one(
 
 @pytest.mark.parametrize("form", [LIKE_DOCKER, LIKE_PODMAN], ids=["docker", "podman"])
 def test_the_node_key_outlives_the_container_on_its_volume(
-    machines: Callable[[int], list[Machine]], form: HelperForm
+    machines: Callable[[int], list[PodmanMachine]], form: HelperForm
 ) -> None:
     """Without a volume, each new container has a new key, and its log says so."""
     (machine,) = machines(1)
@@ -270,7 +272,7 @@ def test_the_node_key_outlives_the_container_on_its_volume(
     assert made == [True, False, True, True]
 
 
-def is_repaired(machine: Machine) -> bool:
+def is_repaired(machine: PodmanMachine) -> bool:
     """Return whether the helper has repaired the link."""
     return "mtu 1420 " in machine.node.run("ip", "link", "show", INTERFACE).stdout
 
@@ -281,7 +283,7 @@ def select_own_mounts(found: dict[str, str]) -> set[str]:
     return {place for place in found if not own.fullmatch(place)}
 
 
-def test_a_new_container_for_the_agent_loses_no_packet(pair: tuple[Machine, Machine]) -> None:
+def test_a_new_container_for_the_agent_loses_no_packet(pair: tuple[PodmanMachine, PodmanMachine]) -> None:
     """The old one is removed, and its successor is killed. Key, peers, routes and names stay."""
     first, second = pair
     before = data_plane(first)
@@ -303,12 +305,12 @@ def test_a_new_container_for_the_agent_loses_no_packet(pair: tuple[Machine, Mach
     assert before == data_plane(first)
 
 
-def own_address(machine: Machine) -> str:
+def own_address(machine: PodmanMachine) -> str:
     """Return the machine's overlay address."""
     return str(status(machine)["node"]["overlay_addr"])
 
 
-def test_the_node_leaves_the_mesh_if_both_containers_stop(pair: tuple[Machine, Machine]) -> None:
+def test_the_node_leaves_the_mesh_if_both_containers_stop(pair: tuple[PodmanMachine, PodmanMachine]) -> None:
     """An engine stops all containers of a pod at the same time. The hosts file is as before."""
     first, second = pair
     before = first.node.hosts()
@@ -325,7 +327,7 @@ def test_the_node_leaves_the_mesh_if_both_containers_stop(pair: tuple[Machine, M
 
 
 def test_the_helper_writes_the_names_again_after_the_engine_has_overwritten_the_file(
-    pair: tuple[Machine, Machine],
+    pair: tuple[PodmanMachine, PodmanMachine],
 ) -> None:
     """The kubelet overwrites the hosts file in place whenever it starts a container of the pod."""
     first, second = pair
@@ -335,7 +337,7 @@ def test_the_helper_writes_the_names_again_after_the_engine_has_overwritten_the_
     assert first.node.hosts().startswith(operators)
 
 
-def test_the_helper_refuses_another_uid_from_another_container(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_helper_refuses_another_uid_from_another_container(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """The kernel reports the uid of a connection across containers too."""
     (machine,) = machines(1)
     start_wireguard(machine, "0:0")
@@ -369,13 +371,13 @@ def split_commands(block: str) -> list[str]:
     return [line.removeprefix("sudo ") for line in block.replace("\\\n", "").splitlines()]
 
 
-def run(machine: Machine, commands: str) -> str:
+def run(machine: PodmanMachine, commands: str) -> str:
     """Run commands of the guide, and return their output."""
     script = "\n".join(("export TMPDIR=/tmp", *split_commands(commands)))
     return machine.node.run("sh", "-ec", script, timeout=bound(60)).stdout
 
 
-def start_as_documented(machine: Machine, helper_options: str = "", agent_options: str = "") -> None:
+def start_as_documented(machine: PodmanMachine, helper_options: str = "", agent_options: str = "") -> None:
     """Start the guide's containers, with wireguard-go, and wait until the agent answers."""
     run(machine, pages.CONTAINER_SETUPS.find("sudo podman run -d --name wesher-wireguard-go"))
     until(lambda: INTERFACE in machine.node.links(), 20, "wireguard-go has made its link")
@@ -387,20 +389,20 @@ def start_as_documented(machine: Machine, helper_options: str = "", agent_option
     until(lambda: wesher(machine, "status").returncode == 0, 20, "the agent answers")
 
 
-def wesher(machine: Machine, *words: str) -> subprocess.CompletedProcess[str]:
+def wesher(machine: PodmanMachine, *words: str) -> subprocess.CompletedProcess[str]:
     """Run a command in the guide's container for the agent."""
     return machine.inside("wesher-agent", "wesher", *words)
 
 
 @pytest.mark.guards("F-201")
-def test_the_documented_wireguard_go_does_not_keep_uid_0(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_documented_wireguard_go_does_not_keep_uid_0(machines: Callable[[int], list[PodmanMachine]]) -> None:
     (machine,) = machines(1)
     start_as_documented(machine)
     process = machine.proc_status("wesher-wireguard-go")
     assert (set(process["Uid"].split()), int(process["CapPrm"], 16)) == ({str(HELPER_UID)}, 0)
 
 
-def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """They are used as they are, except for wireguard-go. The second machine joins with a token."""
     first, second = machines(2)
     start_as_documented(first)
@@ -426,7 +428,7 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
 
 
 @pytest.fixture
-def documented(machines: Callable[[int], list[Machine]]) -> tuple[Machine, Node]:
+def documented(machines: Callable[[int], list[PodmanMachine]]) -> tuple[PodmanMachine, Node]:
     """Return a machine with the guide's containers, and another node of its mesh that has no containers."""
     machine, other = machines(2)
     start_as_documented(machine)
@@ -436,13 +438,13 @@ def documented(machines: Callable[[int], list[Machine]]) -> tuple[Machine, Node]
     return machine, other.node
 
 
-def explain(machine: Machine, target: str) -> dict[str, tuple[str, str]]:
+def explain(machine: PodmanMachine, target: str) -> dict[str, tuple[str, str]]:
     """Return the state and the text of each step of `wesher why` that isn't ok."""
     steps = json.loads(wesher(machine, "why", "--json", target).stdout)["steps"]
     return {step["step"]: (step["state"], step["text"]) for step in steps if step["state"] != "ok"}
 
 
-def test_why_blames_no_other_node_for_what_its_container_cannot_do(documented: tuple[Machine, Node]) -> None:
+def test_why_blames_no_other_node_for_what_its_container_cannot_do(documented: tuple[PodmanMachine, Node]) -> None:
     """The other node has joined after the containers started, so only the host's file has its name."""
     machine, other = documented
     steps = explain(machine, other.name)
@@ -460,7 +462,7 @@ def test_why_blames_no_other_node_for_what_its_container_cannot_do(documented: t
     assert [step["step"] for step in json.loads(answer.stdout)["steps"] if step["state"] != "ok"] == ["name"]
 
 
-def test_why_calls_a_host_in_a_subnet_silent_only_after_a_ping(machines: Callable[[int], list[Machine]]) -> None:
+def test_why_calls_a_host_in_a_subnet_silent_only_after_a_ping(machines: Callable[[int], list[PodmanMachine]]) -> None:
     (machine,) = machines(1)
     machine.node.inside.ip("link add lan0 type bridge", "address add 172.20.7.1/24 dev lan0", "link set lan0 up")
     start_as_documented(machine, agent_options="--env WESHER_ROUTES=172.20.7.0/24")
@@ -469,7 +471,9 @@ def test_why_calls_a_host_in_a_subnet_silent_only_after_a_ping(machines: Callabl
     assert explain(machine, "172.20.7.9")["connection"][0] == "broken"
 
 
-def test_a_command_for_hosts_changes_nothing_and_says_what_to_do(machines: Callable[[int], list[Machine]]) -> None:
+def test_a_command_for_hosts_changes_nothing_and_says_what_to_do(
+    machines: Callable[[int], list[PodmanMachine]],
+) -> None:
     """Neither sudo nor a writable file system would help, and after `leave` the engine would restart the node."""
     (machine,) = machines(1)
     start_as_documented(machine)
@@ -493,7 +497,7 @@ def test_a_command_for_hosts_changes_nothing_and_says_what_to_do(machines: Calla
     assert before == (machine.pid("wesher-agent"), machine.pid("wesher-helper"))
 
 
-def test_a_restart_of_the_containers_takes_up_a_replaced_hosts_file(documented: tuple[Machine, Node]) -> None:
+def test_a_restart_of_the_containers_takes_up_a_replaced_hosts_file(documented: tuple[PodmanMachine, Node]) -> None:
     machine, other = documented
     machine.node.run("sed", "-i", f"/\t{other.name}.mesh\t/d", "/etc/hosts")
     until(lambda: "restart wesher's containers" in wesher(machine, "status", "--check").stdout, 40, "it is reported")
@@ -537,7 +541,7 @@ def quadlet(name: str) -> list[str]:
     return [*options, image]
 
 
-def test_the_pod_of_the_quadlets_leaves_the_mesh_when_it_stops(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_pod_of_the_quadlets_leaves_the_mesh_when_it_stops(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """The containers start as with podman's generator. But the pod uses the network of the machine instead of its
     own."""
     first, second = machines(2)
@@ -573,7 +577,7 @@ def test_the_pod_of_the_quadlets_leaves_the_mesh_when_it_stops(machines: Callabl
 ROOT_CAPABILITIES = "CHOWN,DAC_OVERRIDE,FOWNER,NET_ADMIN,SETGID,SETPCAP,SETUID"
 
 
-def start_single(machine: Machine, *join: str, capabilities: str = ROOT_CAPABILITIES, tun: bool = True) -> None:
+def start_single(machine: PodmanMachine, *join: str, capabilities: str = ROOT_CAPABILITIES, tun: bool = True) -> None:
     """Start a container in which the launcher starts everything. Root needs these capabilities at the start."""
     machine.node.run("mkdir", "-p", "/etc/wesher")
     machine.node.write(KEY, CLUSTER_KEY_TEXT.encode() + b"\n")
@@ -585,7 +589,7 @@ def start_single(machine: Machine, *join: str, capabilities: str = ROOT_CAPABILI
     machine.start("wesher", "localhost/wesher-single", *options, command=(*key, *join))
 
 
-def test_one_container_can_run_the_launched_layout(machines: Callable[[int], list[Machine]]) -> None:
+def test_one_container_can_run_the_launched_layout(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """Root gives up its rights at the start, so each process has the same rights as without a container. If the
     container stops, the node leaves the mesh. The last lines of the log are not lost."""
     first, second = machines(2)
@@ -638,7 +642,7 @@ PHASES = {
 }
 
 
-def stop_during(phase: str, machine: Machine, name: str) -> int:
+def stop_during(phase: str, machine: PodmanMachine, name: str) -> int:
     """Start a stopped container, signal it in this phase, and return its exit status."""
     machine.node.run("bash", "-ec", STOP_AT, "bash", name, *PHASES[phase], timeout=bound(30))
     return machine.wait_for_end(name, 10)[0]
@@ -646,7 +650,7 @@ def stop_during(phase: str, machine: Machine, name: str) -> int:
 
 @pytest.mark.parametrize("name", ["agent", "helper", "wesher"])
 def test_a_container_obeys_its_stop_signal_in_every_phase_of_its_start(
-    machines: Callable[[int], list[Machine]], name: str
+    machines: Callable[[int], list[PodmanMachine]], name: str
 ) -> None:
     """Process 1 never gets a signal that it neither handles nor blocks, and the engine sends no second one."""
     (machine,) = machines(1)
@@ -662,7 +666,7 @@ def test_a_container_obeys_its_stop_signal_in_every_phase_of_its_start(
     assert {phase: stop_during(phase, machine, name) for phase in PHASES} == dict.fromkeys(PHASES, 0)
 
 
-def test_the_other_containers_obey_their_stop_signal_too(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_other_containers_obey_their_stop_signal_too(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """The gateway's watcher has no handler of its own, however long it has been running."""
     (machine,) = machines(1)
     start_wireguard(machine, LIKE_DOCKER.user)
@@ -679,7 +683,7 @@ def test_the_other_containers_obey_their_stop_signal_too(machines: Callable[[int
 # --- errors for missing options ---------------------------------------------------------------------------------------
 
 
-def test_the_error_of_a_container_names_its_missing_option(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_error_of_a_container_names_its_missing_option(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """The start ends with one line, which says what to add."""
     (machine,) = machines(1)
 
@@ -719,7 +723,9 @@ def test_the_error_of_a_container_names_its_missing_option(machines: Callable[[i
     until(lambda: words in machine.get_output("helper"), 10, "the log names the missing hosts file")
 
 
-def test_a_check_in_a_container_names_everything_that_is_missing(machines: Callable[[int], list[Machine]]) -> None:
+def test_a_check_in_a_container_names_everything_that_is_missing(
+    machines: Callable[[int], list[PodmanMachine]],
+) -> None:
     """`wesher check` uses the options and mounts of the container."""
     (machine,) = machines(1)
     machine.node.run("mkdir", "-p", "/etc/wesher")
@@ -745,7 +751,9 @@ def test_a_check_in_a_container_names_everything_that_is_missing(machines: Calla
     assert not {"privilege", "hosts file", "wireguard"} & set(findings("localhost/wesher-helper", *given))
 
 
-def test_the_documented_container_makes_the_machine_forward_packets(machines: Callable[[int], list[Machine]]) -> None:
+def test_the_documented_container_makes_the_machine_forward_packets(
+    machines: Callable[[int], list[PodmanMachine]],
+) -> None:
     """A second run removes the rules, and switches forwarding off again."""
     (machine,) = machines(1)
     mkdir, command = split_commands(pages.CONTAINER_SETUPS.find("sudo mkdir -p /run/wesher.gateway"))
@@ -763,14 +771,14 @@ def test_the_documented_container_makes_the_machine_forward_packets(machines: Ca
     assert is_forwarding() == (False, False)
 
 
-def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int], list[Machine]]) -> None:
+def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int], list[PodmanMachine]]) -> None:
     """The script runs outside the lab, and a wrapper takes it into the containers of both. The second helper is
     not root, so its files belong to another user than the agent's."""
     pair = first, second = machines(2)
     forms = {first: LIKE_DOCKER, second: LIKE_PODMAN}
-    variables: dict[Machine, dict[str, str]] = {first: {}, second: {}}
+    variables: dict[PodmanMachine, dict[str, str]] = {first: {}, second: {}}
 
-    def create(machine: Machine) -> None:
+    def create(machine: PodmanMachine) -> None:
         options = [f"--env={name}={value}" for name, value in variables[machine].items()]
         start_helper(machine, forms[machine], "--volume=keys:/var/lib/wesher-priv", *options)
         start_agent(machine, *options, command=("--join", first.node.address) if machine is second else ())

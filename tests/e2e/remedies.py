@@ -12,7 +12,7 @@ from tests.lab.lab import wesher_command
 from tests.lab.mesh import start, status
 
 
-class Machine:
+class RemedyFollower:
     """A node, and the options of its wesher. It does what a remedy says."""
 
     def __init__(self, node: Node, *options: str) -> None:

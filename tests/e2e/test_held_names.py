@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.e2e.remedies import Machine
+from tests.e2e.remedies import RemedyFollower
 from tests.lab import Daemon, Lab, Node, make_public, until
 from tests.lab.faults import expect
 from tests.lab.internet import attach
@@ -79,8 +79,8 @@ def test_a_stopped_nodes_name_leads_nowhere_until_root_releases_it(cloud: Cloud)
 @pytest.mark.cures("NAMES_KEEP_VANISHING")
 def test_names_return_without_the_agent_and_their_repeated_removal_is_reported() -> None:
     with Lab(2) as lab:
-        machine = Machine(lab.nodes[0])
-        node, other = machine.node, Machine(lab.nodes[1], "--join", lab.nodes[0].address)
+        machine = RemedyFollower(lab.nodes[0])
+        node, other = machine.node, RemedyFollower(lab.nodes[1], "--join", lab.nodes[0].address)
         await_mesh(lab.nodes)
         names = managed_names(node)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.remedies import Machine
+from tests.e2e.remedies import RemedyFollower
 from tests.lab import Lab, Node, Router, make_public, until
 from tests.lab.faults import expect
 from tests.lab.homes import DIRECT, build_homes
@@ -48,7 +48,7 @@ def test_a_line_that_no_path_fits_through_is_reported_with_the_largest_mtu(make_
     server, laptop = lab.nodes
     make_public(server)
     narrow(Router(lab, [laptop]), 1404)
-    machines = Machine(server), Machine(laptop, "--join", server.address)
+    machines = RemedyFollower(server), RemedyFollower(laptop, "--join", server.address)
     await_mesh(lab.nodes)
 
     line = machines[1].find(expect(Fault.NO_WIDE_PATH, names=server.name, number=1344))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.remedies import Machine
+from tests.e2e.remedies import RemedyFollower
 from tests.lab import Lab, Node, until, wesher_command
 from tests.lab.faults import expect, expect_cause
 from tests.lab.layouts import Layout
@@ -132,7 +132,7 @@ def test_a_node_without_an_owner_finds_out(make_lab: Callable[[int], Lab]) -> No
     first, other = make_lab(2).nodes
     start(first, "--owner", OWNER.option)
     approve(first, find(first, NOT_APPROVED))
-    machine = Machine(other, "--join", first.address)
+    machine = RemedyFollower(other, "--join", first.address)
     machine.follow(machine.find(expect(Fault.OWNER_MISSING)), KEY=OWNER.option)
     approve(first, machine.find(NOT_APPROVED))
     await_mesh((first, other))
@@ -151,7 +151,7 @@ def test_a_node_with_the_wrong_owner_finds_out(make_lab: Callable[[int], Lab]) -
     """That owner has even approved it, so nothing but the contact's certificate shows the mistake."""
     first, other = make_lab(2).nodes
     start_signed([first])
-    machine = Machine(other, "--join", first.address, "--owner", OTHER_OWNER.option)
+    machine = RemedyFollower(other, "--join", first.address, "--owner", OTHER_OWNER.option)
     publish(other, certify(other, OTHER_OWNER))
     machine.find(expect(Fault.UNSIGNED_IGNORED, names=first.address))
 
@@ -171,7 +171,7 @@ def test_a_node_that_only_some_members_admit_is_named_by_the_others(lab: Lab) ->
     exception = "--unsigned", unapproved.name
     start(lenient, *OWNED, *exception)
     start(strict, *OWNED, "--join", lenient.address)
-    machine = Machine(unapproved, *OWNED, *exception, "--join", lenient.address)
+    machine = RemedyFollower(unapproved, *OWNED, *exception, "--join", lenient.address)
     publish(lenient, certify(lenient), certify(strict))
 
     find(strict, expect(Fault.UNSIGNED_IGNORED, names=unapproved.name))

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.refusals import occupy
-from tests.e2e.remedies import Machine
+from tests.e2e.remedies import RemedyFollower
 from tests.lab import Lab, until
 from tests.lab.faults import expect
 from tests.lab.mesh import INTERFACE, move, rename, start, tunnelled_names
@@ -21,7 +21,7 @@ from wesher.common.wording.faults import Fault
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="a remedy does not depend on the host's networks")]
 
 
-def assert_whole(*machines: Machine) -> None:
+def assert_whole(*machines: RemedyFollower) -> None:
     """Wait until each node has a tunnel to each other node and its name, and reports nothing."""
     nodes = [machine.node for machine in machines]
     for node in nodes:
@@ -48,15 +48,15 @@ def test_a_start_that_was_refused_works_after_the_remedy(make_lab: Callable[[int
     assert shown is not None
     node.run("kill", shown[1])
     node.run(*get_error().partition("run: sudo ")[2].split())
-    Machine(node)
+    RemedyFollower(node)
 
 
 @pytest.mark.cures("PEER_TOO_MANY", "HOSTS_REPLACED", "HOSTS_RESERVED", "NAME_TAKEN", "PEER_OUTSIDE_NET")
 def test_each_restart_that_a_remedy_names_helps(make_lab: Callable[[int], Lab]) -> None:
     """Some need another option or host name."""
     nodes = make_lab(3).nodes
-    first = Machine(nodes[0], "--max-peers", "1")
-    second, third = (Machine(node, "--join", nodes[0].address) for node in nodes[1:])
+    first = RemedyFollower(nodes[0], "--max-peers", "1")
+    second, third = (RemedyFollower(node, "--join", nodes[0].address) for node in nodes[1:])
     first.follow(first.find(expect(Fault.PEER_TOO_MANY)), NUMBER="5")
     assert_whole(first, second, third)
 
@@ -88,8 +88,8 @@ def test_members_that_have_another_name_or_address_come_back(make_lab: Callable[
     """A host was renamed. Later, all machines of a site get new addresses and lose their state. All are on one link, so
     the first node finds them there."""
     nodes = make_lab(3).nodes
-    first = Machine(nodes[0])
-    second, third = (Machine(node, "--join", nodes[0].address) for node in nodes[1:])
+    first = RemedyFollower(nodes[0])
+    second, third = (RemedyFollower(node, "--join", nodes[0].address) for node in nodes[1:])
     assert_whole(first, second, third)
     second.stop(signal.SIGKILL)
     rename(second.node, "later")

@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from tests.kubernetes.machine import RESOLVER, Machine
+from tests.kubernetes.machine import RESOLVER, ContainerdMachine
 from tests.kubernetes.workshop import REGISTRY
 from tests.lab import until
 
@@ -71,7 +71,9 @@ evictionHard: {{memory.available: 100Mi}}
 class Cluster:
     """`desk` is the administrator's machine, which has kubectl."""
 
-    def __init__(self, desk: Machine, kube1: Machine, kube2: Machine, images: Path) -> None:
+    def __init__(
+        self, desk: ContainerdMachine, kube1: ContainerdMachine, kube2: ContainerdMachine, images: Path
+    ) -> None:
         self.desk, self.workers = desk, (kube1, kube2)
         for machine in (desk, *self.workers):
             machine.write("/root/.kube/config", _KUBECONFIG)
@@ -108,7 +110,7 @@ class Cluster:
         """Calls prove less than this, because the tunnels outlive a killed agent or helper."""
         until(lambda: self.kubectl(f"exec {pod} -c {agent} -- wesher ping {peer}"), 60, f"{pod} reaches {peer}", 1)
 
-    def power_cycle(self, worker: Machine) -> None:
+    def power_cycle(self, worker: ContainerdMachine) -> None:
         worker.cut_power()
         worker.boot()
         self._start_worker(worker)
@@ -123,7 +125,7 @@ class Cluster:
             done"""
         return self.desk.attempt(script).stdout
 
-    def _start_control_plane(self, machine: Machine) -> None:
+    def _start_control_plane(self, machine: ContainerdMachine) -> None:
         machine.write("/etc/tokens", "lab,admin,admin,system:masters\n")
         machine.write("/etc/admission.yaml", _ADMISSION)
         machine.write("/etc/Corefile", _COREFILE)
@@ -141,7 +143,7 @@ class Cluster:
             machine.start(f"{program} {_CREDENTIALS} --leader-elect=false --secure-port 0")
         machine.start("coredns -conf /etc/Corefile")
 
-    def _start_worker(self, worker: Machine) -> None:
+    def _start_worker(self, worker: ContainerdMachine) -> None:
         (other,) = (one for one in self.workers if one is not worker)
         worker.run(f"""
             sysctl -q net.ipv4.ip_forward=1

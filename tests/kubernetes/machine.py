@@ -75,7 +75,7 @@ def _join(cgroups: Iterable[Path]) -> str:
     return "".join(f"echo 0 >{shlex.quote(str(cgroup))}/cgroup.procs\n" for cgroup in cgroups)
 
 
-class Machine:
+class ContainerdMachine:
     """A machine at 192.168.77.`number`, which runs within its `with` block. Its files on top of `debian` are in the
     directory `disk`, and commands start in a copy of the checkout."""
 
@@ -84,7 +84,7 @@ class Machine:
         self.disk = disk
         self._lab, self._debian = lab, debian
 
-    def __enter__(self) -> Machine:
+    def __enter__(self) -> ContainerdMachine:
         self.boot()
         self.run(_FIRST_BOOT)
         return self

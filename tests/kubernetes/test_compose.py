@@ -12,7 +12,7 @@ import pytest
 
 from tests.deploy.mesh import count_lost_packets
 from tests.kubernetes.files import list_commands
-from tests.kubernetes.machine import Machine
+from tests.kubernetes.machine import ContainerdMachine
 from tests.kubernetes.witness import Witness, await_blocking, find_mesh_name, make_application, make_call
 from tests.kubernetes.workshop import Workshop, start_docker
 from tests.lab import Lab, Node, pages, until
@@ -26,14 +26,14 @@ HOST: Final = "docker compose -f dist/container/compose.host.yaml"
 
 
 @pytest.fixture
-def host(workshop: Workshop, lab: Lab, witness: Witness) -> Iterator[Machine]:
+def host(workshop: Workshop, lab: Lab, witness: Witness) -> Iterator[ContainerdMachine]:
     with workshop.run_docker_machine(lab, "app1", 104) as machine:
         yield machine
         logs = "docker ps -a; for one in $(docker ps -aq); do docker logs --tail 15 $one 2>&1; done"
         print(machine.attempt(logs).stdout)
 
 
-def prepare(host: Machine, db1: Node) -> None:
+def prepare(host: ContainerdMachine, db1: Node) -> None:
     start(db1)
     _, directory, hosts, key, _ = list_commands("compose.yaml")
     host.run(f"{directory}\n{hosts}\necho {CLUSTER_KEY_TEXT} | {key}")
@@ -43,7 +43,7 @@ def prepare(host: Machine, db1: Node) -> None:
     host.run("mv .env dist/container")
 
 
-def start_sidecar(host: Machine, db1: Node, witness: Witness) -> None:
+def start_sidecar(host: ContainerdMachine, db1: Node, witness: Witness) -> None:
     """Fill in the file's example of an application, and start everything."""
     prepare(host, db1)
     command = json.dumps(make_application(find_mesh_name("compose.yaml")))
@@ -53,7 +53,7 @@ def start_sidecar(host: Machine, db1: Node, witness: Witness) -> None:
     witness.await_calls("app1")
 
 
-def crash(host: Machine, compose: str, service: str) -> None:
+def crash(host: ContainerdMachine, compose: str, service: str) -> None:
     """Unlike `docker kill`, this leaves the restart policy in force."""
     query = f"docker inspect --format {{{{.State.Pid}}}} $({compose} ps -aq {service})"
     pid = int(host.run(query))
@@ -62,7 +62,7 @@ def crash(host: Machine, compose: str, service: str) -> None:
     until(lambda: int(host.run(query)) not in (0, pid), 30, f"{service} is back", 0.5)
 
 
-def restart_each(host: Machine, compose: str, witness: Witness) -> None:
+def restart_each(host: ContainerdMachine, compose: str, witness: Witness) -> None:
     def await_recovery() -> None:
         until(lambda: host.run(f"{compose} exec agent wesher ping db1"), 60, "the agent reaches db1", 1)
         witness.await_calls("app1")
@@ -74,14 +74,14 @@ def restart_each(host: Machine, compose: str, witness: Witness) -> None:
         await_recovery()
 
 
-def power_cycle(host: Machine) -> None:
+def power_cycle(host: ContainerdMachine) -> None:
     host.cut_power()
     host.boot()
     start_docker(host)
 
 
 def test_the_sidecar_survives_restarts_of_each_container_and_a_power_cut(
-    host: Machine, db1: Node, witness: Witness
+    host: ContainerdMachine, db1: Node, witness: Witness
 ) -> None:
     start_sidecar(host, db1, witness)
     host.run(f"{SIDECAR} exec application {make_call('db1', 'deliberately')}")
@@ -106,7 +106,7 @@ def test_the_sidecar_survives_restarts_of_each_container_and_a_power_cut(
 
 
 def test_behind_nat_the_sidecars_agent_is_upgraded_without_losing_a_packet(
-    lab: Lab, host: Machine, db1: Node, witness: Witness
+    lab: Lab, host: ContainerdMachine, db1: Node, witness: Witness
 ) -> None:
     Router(lab, [host])  # type: ignore[list-item]  # it has all that a router uses of a node
     start_sidecar(host, db1, witness)
@@ -123,7 +123,7 @@ def test_behind_nat_the_sidecars_agent_is_upgraded_without_losing_a_packet(
 
 
 def test_the_host_stays_a_node_through_restarts_of_each_container_and_a_power_cut(
-    host: Machine, db1: Node, witness: Witness
+    host: ContainerdMachine, db1: Node, witness: Witness
 ) -> None:
     prepare(host, db1)
     application = shlex.join(make_application(find_mesh_name("compose.host.yaml")))
@@ -140,7 +140,7 @@ def test_the_host_stays_a_node_through_restarts_of_each_container_and_a_power_cu
 
 
 def test_with_the_guides_commands_nothing_bypasses_the_mesh_in_a_restart(
-    host: Machine, db1: Node, witness: Witness
+    host: ContainerdMachine, db1: Node, witness: Witness
 ) -> None:
     node = pages.CONTAINERS.find("sudo podman run -d --name wesher-helper")
     node = node.replace("--read-only", "--read-only --volume wesher-wireguard:/run/wireguard", 1)

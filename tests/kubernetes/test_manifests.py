@@ -9,7 +9,7 @@ import pytest
 
 from tests.kubernetes.cluster import Cluster
 from tests.kubernetes.files import kustomize, list_commands, patch_application
-from tests.kubernetes.machine import Machine
+from tests.kubernetes.machine import ContainerdMachine
 from tests.kubernetes.witness import Witness, await_blocking, find_mesh_name, make_application
 from tests.lab import Node, until
 from tests.lab.mesh import KEY_FILE, USERS, states
@@ -69,7 +69,7 @@ def test_the_stateful_set_forms_a_mesh_that_survives_crashes_scaling_and_an_upda
     until(lambda: states(db1) == {"wesher-0": "alive", "wesher-1": "left"}, 30, "the second pod has left")
 
 
-def list_traces(machine: Machine) -> str:
+def list_traces(machine: ContainerdMachine) -> str:
     return machine.run("""
         cat /etc/hosts; ip rule; ip route show table all type unreachable
         { ip link; nft list tables; } | grep -E 'wesher|wgoverlay' || true

@@ -10,7 +10,7 @@ import re
 from typing import Final
 
 from tests.deploy.machine import CHECKOUT
-from tests.kubernetes.machine import Machine
+from tests.kubernetes.machine import ContainerdMachine
 from tests.lab import Node, until
 
 _SERVER: Final = """
@@ -49,7 +49,7 @@ def make_application(name: str) -> list[str]:
     return ["bash", "-c", script]
 
 
-def await_blocking(machine: Machine) -> None:
+def await_blocking(machine: ContainerdMachine) -> None:
     """After a power cut, a host's names point to open addresses until the helper is back (security/fail-closed.md)."""
     until(lambda: machine.run("ip route show table all type unreachable"), 60, "the addresses are blocked again", 0.5)
 

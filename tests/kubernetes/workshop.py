@@ -12,7 +12,7 @@ from typing import Final
 
 from tests.deploy.machine import CHECKOUT, MachineFactory
 from tests.deploy.releases import SOURCES, get_inputs, read_files
-from tests.kubernetes.machine import Machine
+from tests.kubernetes.machine import ContainerdMachine
 from tests.lab import Lab, until
 
 REGISTRY: Final = "desk.lan:5000"
@@ -34,7 +34,7 @@ tail --pid=$pid -f /dev/null
 """
 
 
-def start_docker(machine: Machine) -> None:
+def start_docker(machine: ContainerdMachine) -> None:
     machine.write("/etc/docker/daemon.json", json.dumps({"insecure-registries": [REGISTRY]}))
     machine.run("mkdir -p ~/.docker/cli-plugins; ln -sf /tools/bin/docker-compose ~/.docker/cli-plugins")
     machine.start("dockerd")
@@ -51,11 +51,13 @@ class Workshop:
         self._built = factory.use_cache("engine+built", sources, self._build)
         self.images = self._built / "upper/images.tar"
 
-    def make_machine(self, lab: Lab, name: str, number: int) -> Machine:
-        return Machine(lab, name, number, self._debian, self._factory.directory(f"{name}-{secrets.token_hex(4)}"))
+    def make_machine(self, lab: Lab, name: str, number: int) -> ContainerdMachine:
+        return ContainerdMachine(
+            lab, name, number, self._debian, self._factory.directory(f"{name}-{secrets.token_hex(4)}")
+        )
 
     @contextmanager
-    def run_docker_machine(self, lab: Lab, name: str, number: int) -> Iterator[Machine]:
+    def run_docker_machine(self, lab: Lab, name: str, number: int) -> Iterator[ContainerdMachine]:
         """Its Docker Engine has built the images before, so building them again is quick."""
         machine = self.make_machine(lab, name, number)
         subprocess.run(["cp", "--archive", self._built / "docker", machine.disk], check=True)
@@ -71,6 +73,6 @@ class Workshop:
 
     def _build(self, disk: Path) -> None:
         script = _BUILD.format(base=self._bootstrap("image"), inputs=get_inputs(self._factory))
-        with Lab(0) as lab, Machine(lab, "builder", 9, self._debian, disk) as machine:
+        with Lab(0) as lab, ContainerdMachine(lab, "builder", 9, self._debian, disk) as machine:
             start_docker(machine)
             machine.run(script, timeout_s=600)

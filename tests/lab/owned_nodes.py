@@ -1,6 +1,6 @@
 """Real `Node`s, `Door`s and `Ownership`s on a network without delay or loss, and the strangers who talk to them.
 
-A `Machine` does the one job of the agent that gossip in an owned mesh depends on: it merges the statements that arrive.
+A `GossipNode` does the one job of the agent that gossip in an owned mesh depends on: it merges arriving statements.
 All bytes that go in and out of this module are plaintexts of the cluster key, which every party has.
 """
 
@@ -111,7 +111,7 @@ def make_ownership(
     return Ownership(pinned, keys.public_key, gossip_key, keys.address, (*keys.chain, *saved))
 
 
-class Machine:
+class GossipNode:
     """A node, and its `events` so far."""
 
     def __init__(self, keys: Keys, ownership: Ownership, now: float) -> None:
@@ -150,7 +150,7 @@ class Machine:
 class Sent(NamedTuple):
     """A machine's datagram or stream message. `to` is None for the answer on a stream."""
 
-    sender: Machine
+    sender: GossipNode
     to: Endpoint | None
     plain: bytes
     is_datagram: bool = False
@@ -163,21 +163,23 @@ class Network:
 
     def __init__(self) -> None:
         self.now = START
-        self.machines: dict[Endpoint, Machine] = {}
+        self.machines: dict[Endpoint, GossipNode] = {}
         self.sent: list[Sent] = []
         self.outsider: Callable[[bytes], bytes | None] = lambda _: None
-        self._dialled: dict[tuple[Machine, int], Endpoint] = {}
-        self._far_ends: dict[tuple[Machine, int], tuple[Machine, int]] = {}
+        self._dialled: dict[tuple[GossipNode, int], Endpoint] = {}
+        self._far_ends: dict[tuple[GossipNode, int], tuple[GossipNode, int]] = {}
         self._answers: dict[int, bytes] = {}
         self._accepted = count(1, 2)
 
     def start(
         self, keys: Keys, *saved: SignedStatement, owners: Sequence[Owner] = (OWNER,), unsigned: tuple[str, ...] = ()
-    ) -> Machine:
-        self.machines[keys.at] = Machine(keys, make_ownership(keys, *saved, owners=owners, unsigned=unsigned), self.now)
+    ) -> GossipNode:
+        self.machines[keys.at] = GossipNode(
+            keys, make_ownership(keys, *saved, owners=owners, unsigned=unsigned), self.now
+        )
         return self.machines[keys.at]
 
-    def introduce(self, machine: Machine, *members: Keys) -> Machine:
+    def introduce(self, machine: GossipNode, *members: Keys) -> GossipNode:
         """Let `members` announce themselves to `machine` without running them, and return it with no events."""
         for keys in members:
             self.send(machine, keys.seal(encode(keys.alive()), machine.keys), keys.at)
@@ -185,12 +187,16 @@ class Network:
         machine.events.clear()
         return machine
 
-    def join(self, machine: Machine, contact: Endpoint) -> None:
+    def join(self, machine: GossipNode, contact: Endpoint) -> None:
         machine.node.join([contact], self.now)
         self.settle()
 
     def send(
-        self, to: Machine, plain: bytes, source: Endpoint = OUTSIDE, local_ip: IPv4Address | IPv6Address | None = None
+        self,
+        to: GossipNode,
+        plain: bytes,
+        source: Endpoint = OUTSIDE,
+        local_ip: IPv4Address | IPv6Address | None = None,
     ) -> list[Sent]:
         """Deliver a datagram, and return all that the machines send because of it."""
         before = len(self.sent)
@@ -198,7 +204,7 @@ class Network:
         self.settle()
         return self.sent[before:]
 
-    def ask(self, to: Machine, plain: bytes) -> bytes | None:
+    def ask(self, to: GossipNode, plain: bytes) -> bytes | None:
         """Send a request from OUTSIDE, and return the answer if it comes at once."""
         stream = next(self._accepted)
         to.node.receive_stream(StreamAccepted(stream, OUTSIDE.ip, to.at.ip), self.now)
@@ -219,7 +225,7 @@ class Network:
         while any([self._drain(machine) for machine in self.machines.values()]):  # noqa: C419 - each gets its turn
             pass
 
-    def _drain(self, machine: Machine) -> bool:
+    def _drain(self, machine: GossipNode) -> bool:
         events = machine.node.drain_events()
         machine.events += events
         for event in events:
@@ -230,7 +236,7 @@ class Network:
             self._act(machine, action)
         return bool(events or actions)
 
-    def _act(self, machine: Machine, action: Action) -> None:
+    def _act(self, machine: GossipNode, action: Action) -> None:
         match action:
             case SendDatagram(to, data):
                 assert len(data) <= UDP_BUFFER_SIZE
@@ -250,7 +256,7 @@ class Network:
                 other, theirs = self._far_ends.pop((machine, stream))
                 other.node.receive_stream(StreamEnded(theirs, ""), self.now)
 
-    def _carry(self, machine: Machine, stream: int, data: bytes) -> None:
+    def _carry(self, machine: GossipNode, stream: int, data: bytes) -> None:
         plain, to = StreamReader(RING).decrypt(data), self._dialled.get((machine, stream))
         assert plain is not None
         self.sent.append(Sent(machine, to, plain))

@@ -33,7 +33,7 @@ from privhelper.protocol import Peer
 from privhelper.rules import HostsVerdict, judge_name, list_access_patterns, list_allowed_ips
 from privhelper.schedule import LONGEST_PAUSE_S
 from tests.sim.helper import Helper
-from tests.sim.machine import Life, Machine
+from tests.sim.machine import Life, SimulatedMachine
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.swim.admission import MAX_PROBED_NEWCOMERS
 from wesher.agent.swim.name_takeovers import MAX_TAKEOVERS
@@ -59,7 +59,7 @@ RELEASE_WITHIN_S: Final = LONGEST_PAUSE_S + 15
 # --- safety
 
 
-def view(machine: Machine) -> Iterator[str]:
+def view(machine: SimulatedMachine) -> Iterator[str]:
     """Report faults of the peers on a machine: in the helper's list, on the device, and in the routes."""
     helper, system = machine.helper, machine.system
     if helper is None:
@@ -109,7 +109,7 @@ class _WrittenName:
 class Names:
     """The history of one machine's hosts file."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: SimulatedMachine) -> None:
         self._machine = machine
         self._written: dict[tuple[Address, str], _WrittenName] = {}
 
@@ -175,7 +175,7 @@ def _get_held_for_s(peer: Peer) -> float:
     return HELD_FOR_TOKEN_S if get_prefix_length(peer) else HELD_FOR_S
 
 
-def revocations(machine: Machine) -> Iterator[str]:
+def revocations(machine: SimulatedMachine) -> Iterator[str]:
     """Report the members and peers that a machine has although it knows that they are revoked."""
     if machine.agent is not None and (revoked := machine.agent.core.local_node.ownership.revoked):
         others = (member for member in machine.agent.core.node.members() if member.name != machine.name)
@@ -190,7 +190,7 @@ def _find_duplicates(values: Iterable[Hashable]) -> list[Hashable]:
     return [value for value, times in Counter(values).items() if times > 1]
 
 
-def incarnation(machine: Machine, life: Life, node: Node) -> Iterator[str]:
+def incarnation(machine: SimulatedMachine, life: Life, node: Node) -> Iterator[str]:
     """Report an incarnation that has fallen, and remember the highest.
 
     If a clock is set back, the other members ignore the high incarnation. Then the node begins again with a lower one.
@@ -202,7 +202,7 @@ def incarnation(machine: Machine, life: Life, node: Node) -> Iterator[str]:
     life.highest = now if begins_again else max(life.highest, now)
 
 
-def first_incarnation(machine: Machine, life: Life, *, forged: bool) -> Iterator[str]:
+def first_incarnation(machine: SimulatedMachine, life: Life, *, forged: bool) -> Iterator[str]:
     """Report a first incarnation that is too low. If `forged`, an attacker may have raised the earlier incarnations."""
     if life.saved is not None and life.first <= life.saved <= compute_max_valid_time(int(machine.calendar())):
         yield f"a new life begins at {life.first}, and {life.saved} was saved"
@@ -234,7 +234,7 @@ def datagram(node: Node, data: bytes) -> Iterator[str]:
     yield from (f"a datagram with {error}" for error in damage)
 
 
-def memory(machine: Machine, node: Node) -> Iterator[str]:
+def memory(machine: SimulatedMachine, node: Node) -> Iterator[str]:
     """Report data of a node and its agent that exceeds its limit."""
     members = {member.name: member for member in node.members()}
     suspects = {name for name, member in members.items() if member.state is NodeState.SUSPECT}
@@ -266,7 +266,7 @@ def memory(machine: Machine, node: Node) -> Iterator[str]:
 # --- completeness
 
 
-def find_mesh_problems(machines: Collection[Machine], *, gone: Collection[str] = ()) -> list[str]:
+def find_mesh_problems(machines: Collection[SimulatedMachine], *, gone: Collection[str] = ()) -> list[str]:
     """Return what each of `machines` lacks for a complete mesh of exactly these machines.
 
     `gone` has the names of members that have left. No peer may remain of them. Other missing members may have a peer,
@@ -281,7 +281,10 @@ def find_mesh_problems(machines: Collection[Machine], *, gone: Collection[str] =
 
 
 def _problems(
-    machine: Machine, machines: Collection[Machine], wanted: dict[str, Peer | None], gone: frozenset[str]
+    machine: SimulatedMachine,
+    machines: Collection[SimulatedMachine],
+    wanted: dict[str, Peer | None],
+    gone: frozenset[str],
 ) -> Iterator[str]:
     node, agent, helper = machine.node, machine.agent, machine.helper
     if node is None or agent is None or helper is None:
@@ -312,7 +315,7 @@ def _problems(
     yield from _check_device(machine, helper)
 
 
-def _check_device(machine: Machine, helper: Helper) -> Iterator[str]:
+def _check_device(machine: SimulatedMachine, helper: Helper) -> Iterator[str]:
     in_force = helper.peers
     if helper.device.allowed != {one: peer.public_key for peer in in_force for one in _list_allowed(helper, peer)}:
         yield "WireGuard does not have what is in force"
@@ -325,7 +328,7 @@ def _check_device(machine: Machine, helper: Helper) -> Iterator[str]:
         yield f"has no hosts lines for {sorted(name for _, name in missing)}"
 
 
-def _expected_peer(machine: Machine) -> Peer | None:
+def _expected_peer(machine: SimulatedMachine) -> Peer | None:
     helper, agent = machine.helper, machine.agent
     address = machine.overlay_addr
     if helper is None or helper.mesh.is_down or address is None or agent is None:

@@ -12,7 +12,7 @@ from typing import Final
 from privhelper.addressing import Network
 from tests.lab.owner import Owner
 from tests.sim import checkers
-from tests.sim.machine import OVERLAY_NET, RETAIN_FAILED, Machine
+from tests.sim.machine import OVERLAY_NET, RETAIN_FAILED, SimulatedMachine
 from tests.sim.network import endpoint
 from tests.sim.underlay import START, Underlay, Weather, nothing_is_cut
 from wesher.common.wire.endpoint import Endpoint
@@ -48,18 +48,18 @@ class Cluster:
         self.approves_machines = False
         """Whether those machines come with the owner's certificate in their state file."""
         self.underlay = Underlay(seed, keep_trace=False)
-        self.machines: dict[str, Machine] = {}
+        self.machines: dict[str, SimulatedMachine] = {}
         self.rng = Random(f"story of {seed}")
         self.history: list[str] = []
         self.forged = False
         self._report = report
         self._places = 0
         self._faults: list[str] = []
-        self._touched: dict[Machine, None] = {}
-        self._known_lives: dict[Machine, object] = {}
+        self._touched: dict[SimulatedMachine, None] = {}
+        self._known_lives: dict[SimulatedMachine, object] = {}
         self._extra_checks: list[Callable[[], Iterable[str]]] = []
-        self._names: dict[Machine, checkers.Names] = {}
-        self._memory_seen: dict[Machine, float] = {}
+        self._names: dict[SimulatedMachine, checkers.Names] = {}
+        self._memory_seen: dict[SimulatedMachine, float] = {}
         self.recoveries: list[tuple[float, float]] = []
         """Seconds that the mesh needed to be complete, and the limit, for each time."""
 
@@ -90,8 +90,8 @@ class Cluster:
         split: bool | None = None,
         profile: str = "mesh",
         retain_failed: float = RETAIN_FAILED,
-        make: Callable[..., Machine] = Machine,
-    ) -> Machine:
+        make: Callable[..., SimulatedMachine] = SimulatedMachine,
+    ) -> SimulatedMachine:
         """Add a machine that does not run yet. If `split` is None, its layout is random."""
         if name in self.machines:  # this one replaces it
             former = self.machines.pop(name)
@@ -121,11 +121,11 @@ class Cluster:
         self._places += 1
         return endpoint(self._places)
 
-    def others(self, machine: Machine) -> list[Machine]:
+    def others(self, machine: SimulatedMachine) -> list[SimulatedMachine]:
         """Return all other machines."""
         return [other for other in self.machines.values() if other is not machine]
 
-    def _can_handshake(self, machine: Machine, key: bytes) -> bool:
+    def _can_handshake(self, machine: SimulatedMachine, key: bytes) -> bool:
         """Return whether a WireGuard handshake would succeed: both have each other as peers, and packets pass both
         ways."""
         ours = machine.helper
@@ -142,7 +142,7 @@ class Cluster:
         """From now on, check this rule too after each change."""
         self._extra_checks.append(checker)
 
-    def publish(self, machine: Machine, *statements: SignedStatement) -> None:
+    def publish(self, machine: SimulatedMachine, *statements: SignedStatement) -> None:
         """Give an owner's statements to the machine's agent, as soon as that runs, and wait for its answer."""
         self.until(lambda: machine.agent is not None, within=COMMAND_WITHIN_S, what=f"{machine.name} starts")
         is_applied = machine.publish(*statements)
@@ -151,7 +151,7 @@ class Cluster:
     # --- network
 
     def cut(
-        self, *alone: Machine, inward: bool = True, outward: bool = True, kinds: Iterable[str] = ("udp", "tcp")
+        self, *alone: SimulatedMachine, inward: bool = True, outward: bool = True, kinds: Iterable[str] = ("udp", "tcp")
     ) -> None:
         """Cut the connections between these machines and all others. The cut can have one direction, or one
         protocol."""
@@ -190,7 +190,7 @@ class Cluster:
 
     def converge(
         self,
-        machines: Collection[Machine],
+        machines: Collection[SimulatedMachine],
         *,
         within: float,
         gone: Collection[str] = (),
@@ -233,13 +233,13 @@ class Cluster:
 
     # --- checks
 
-    def _touch(self, machine: Machine) -> None:
+    def _touch(self, machine: SimulatedMachine) -> None:
         self._touched[machine] = None
 
-    def _report_fault(self, machine: Machine, text: str) -> None:
+    def _report_fault(self, machine: SimulatedMachine, text: str) -> None:
         self._faults.append(f"{self.now:.3f}: {machine.name}: {text}")
 
-    def _look_at(self, machine: Machine, data: bytes) -> None:
+    def _look_at(self, machine: SimulatedMachine, data: bytes) -> None:
         node = machine.node
         assert node is not None
         for problem in checkers.datagram(node, data):
@@ -254,7 +254,7 @@ class Cluster:
             self._faults += (f"{self.now:.3f}: {problem}" for problem in add_check())
         self._judge()
 
-    def _problems(self, machine: Machine) -> Iterable[str]:
+    def _problems(self, machine: SimulatedMachine) -> Iterable[str]:
         life, node = machine.life, machine.node
         now = self.underlay.now
         if machine.view_changed:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
 
@@ -24,28 +24,28 @@ MAX_HEALING_S: Final = 30.0
 LENGTHS: Final = {"10 s": 10.0, "60 s": 60.0, "200 s": 200.0, "1 h": 3600.0, "24 h": 86_400.0}
 
 
-def _halves(cluster: Cluster, machines: list[Machine]) -> None:
+def _halves(cluster: Cluster, machines: list[SimulatedMachine]) -> None:
     cluster.cut(*machines[: SIZE // 2])
 
 
-def _one_alone(cluster: Cluster, machines: list[Machine]) -> None:
+def _one_alone(cluster: Cluster, machines: list[SimulatedMachine]) -> None:
     cluster.cut(machines[0])
 
 
-def _each_alone(cluster: Cluster, machines: list[Machine]) -> None:
+def _each_alone(cluster: Cluster, machines: list[SimulatedMachine]) -> None:
     del machines
     cluster.weather.cut = lambda _kind, _source, _to: True
 
 
-def _one_receives_nothing(cluster: Cluster, machines: list[Machine]) -> None:
+def _one_receives_nothing(cluster: Cluster, machines: list[SimulatedMachine]) -> None:
     cluster.cut(machines[0], outward=False)
 
 
-def _nobody_receives_one(cluster: Cluster, machines: list[Machine]) -> None:
+def _nobody_receives_one(cluster: Cluster, machines: list[SimulatedMachine]) -> None:
     cluster.cut(machines[0], inward=False)
 
 
-SHAPES: Final[dict[str, Callable[[Cluster, list[Machine]], None]]] = {
+SHAPES: Final[dict[str, Callable[[Cluster, list[SimulatedMachine]], None]]] = {
     "two halves": _halves,
     "one alone": _one_alone,
     "each alone": _each_alone,
@@ -72,7 +72,7 @@ def measure_healing_time(shape: str, length: float, seed: int) -> float:
     return took
 
 
-def _find_lost_members(machines: list[Machine]) -> Iterator[str]:
+def _find_lost_members(machines: list[SimulatedMachine]) -> Iterator[str]:
     for machine in machines:
         if machine.node is None or len(machine.node.get_live_others()) < SIZE - 1:
             yield f"{machine.name} has lost a member again"

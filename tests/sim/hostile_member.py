@@ -21,7 +21,7 @@ from typing import Final
 
 from privhelper.addressing import Address, derive, is_derived
 from tests.sim.cluster import Cluster
-from tests.sim.machine import OVERLAY_NET, Machine
+from tests.sim.machine import OVERLAY_NET, SimulatedMachine
 from tests.sim.network import KEY, PORT
 from tests.sim.underlay import Pipe
 from wesher.agent.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
@@ -110,7 +110,7 @@ class AttackerAddress:
 class Attacker:
     """An attacker that attacks `victims` from `begin` until `expel`."""
 
-    def __init__(self, cluster: Cluster, victims: Sequence[Machine], *, addresses: int = 2) -> None:
+    def __init__(self, cluster: Cluster, victims: Sequence[SimulatedMachine], *, addresses: int = 2) -> None:
         self.underlay = cluster.underlay
         self.victims = victims
         cluster.forged = True
@@ -157,7 +157,7 @@ class Attacker:
         for machine in listeners:
             self._send(machine, messages)
 
-    def _send(self, to: Machine, messages: Sequence[Message | bytes]) -> None:
+    def _send(self, to: SimulatedMachine, messages: Sequence[Message | bytes]) -> None:
         home = self._rng.choice(self._addresses)
         entries = [entry for message in messages if (entry := _as_entry(message)) is not None]
         if entries and self._rng.random() < 0.3:
@@ -206,25 +206,25 @@ class Attacker:
 
     # --- actions
 
-    def _accuse(self, victim: Machine) -> Iterator[Message]:
+    def _accuse(self, victim: SimulatedMachine) -> Iterator[Message]:
         me = _me(victim)
         accuser = self._rng.choice([machine.name for machine in self.victims])
         yield self._rng.choice((Suspect, Dead))(self._incarnation(me), me.name, accuser)
 
-    def _forge_a_leave(self, victim: Machine) -> Iterator[Message]:
+    def _forge_a_leave(self, victim: SimulatedMachine) -> Iterator[Message]:
         me = _me(victim)
         yield Dead(self._incarnation(me), me.name, me.name)
         if self._rng.random() < 0.5:
             yield self._alive(me.name, meta=self._meta(me.name))
 
-    def _impersonate(self, victim: Machine) -> Iterator[Message]:
+    def _impersonate(self, victim: SimulatedMachine) -> Iterator[Message]:
         me = _me(victim)
         own_place = self._rng.random() < 0.5
         at = victim.at if own_place else self._place()
         meta = self._rng.choice((self._meta(me.name), b"", me.meta, self._rng.randbytes(40)))
         yield Alive(self._incarnation(me), me.name, at.ip.packed, PORT, meta)
 
-    def _invent_members(self, victim: Machine) -> Iterator[Message]:
+    def _invent_members(self, victim: SimulatedMachine) -> Iterator[Message]:
         """Invent members that claim the victim's address, key or name."""
         if len(self._fakes) >= MAX_FAKES:
             return
@@ -245,7 +245,7 @@ class Attacker:
         )
         yield self._remember(self._alive(name, meta=encode_meta(NodeMeta(claimed, key, form, claim))))
 
-    def _invent_invalid_members(self, victim: Machine) -> Iterator[Message]:
+    def _invent_invalid_members(self, victim: SimulatedMachine) -> Iterator[Message]:
         """Invent members with invalid names or metadata."""
         if len(self._fakes) >= MAX_FAKES:
             return
@@ -255,7 +255,7 @@ class Attacker:
         meta = self._rng.choice((b"", self._rng.randbytes(512), bytes(512), _me(victim).meta[:-3], b"\xff" * 200))
         yield self._remember(self._alive(name, meta=meta))
 
-    def _withdraw_fake(self, victim: Machine) -> Iterator[Message]:
+    def _withdraw_fake(self, victim: SimulatedMachine) -> Iterator[Message]:
         """Let an invented member leave, change or move."""
         if not self._fakes:
             return
@@ -266,7 +266,7 @@ class Attacker:
         else:
             del self._fakes[name]
 
-    def _flood_packets(self, victim: Machine) -> Iterator[Message]:
+    def _flood_packets(self, victim: SimulatedMachine) -> Iterator[Message]:
         """Send very many small messages in one packet."""
         me = _me(victim)
         for _ in range(250):
@@ -274,7 +274,7 @@ class Attacker:
                 (Ping(self._rng.getrandbits(32), me.name), Suspect(1, me.name, "x"), Ack(self._rng.getrandbits(32)))
             )
 
-    def _misdirect_answers(self, victim: Machine) -> Iterator[Message]:
+    def _misdirect_answers(self, victim: SimulatedMachine) -> Iterator[Message]:
         """Send pings whose answers go to others, unexpected answers, and requests to ping unknown members."""
         other = self._rng.choice(self.victims)
         where = self._rng.choice((other.at, self._place()))
@@ -283,14 +283,14 @@ class Attacker:
         yield IndirectPing(number, where.ip.packed, where.port, other.name, True, where.ip.packed, where.port, "x")
         yield self._rng.choice((Ack(number), Nack(number), UserMessage(b"x" * 100)))
 
-    def _fuzz(self, victim: Machine) -> Iterator[bytes]:
+    def _fuzz(self, victim: SimulatedMachine) -> Iterator[bytes]:
         """Send a real announcement with some wrong bytes."""
         data = bytearray(encode(self._alive(victim.name, meta=_me(victim).meta)))
         for _ in range(self._rng.randint(1, 8)):
             data[self._rng.randrange(len(data))] = self._rng.getrandbits(8)
         yield bytes(data[: self._rng.randint(1, len(data))])
 
-    def _flood_streams(self, victim: Machine) -> Iterator[Message]:
+    def _flood_streams(self, victim: SimulatedMachine) -> Iterator[Message]:
         """Open streams that send nothing, half a message, or a wrong one."""
         data = self._encrypt(PushPull(True, ()))
         for _ in range(self._rng.randint(1, 20)):
@@ -329,7 +329,7 @@ class Attacker:
         return encrypt_stream(encode(message), _RING, self._nonce())
 
 
-ACTS: Final[Sequence[Callable[[Attacker, Machine], Iterator[Message | bytes]]]] = (
+ACTS: Final[Sequence[Callable[[Attacker, SimulatedMachine], Iterator[Message | bytes]]]] = (
     Attacker._accuse,
     Attacker._accuse,
     Attacker._forge_a_leave,
@@ -346,7 +346,7 @@ ACTS: Final[Sequence[Callable[[Attacker, Machine], Iterator[Message | bytes]]]] 
 """The actions. An action that is listed twice happens twice as often."""
 
 
-def _me(machine: Machine) -> Member:
+def _me(machine: SimulatedMachine) -> Member:
     assert machine.node is not None
     return machine.node.me
 

@@ -110,7 +110,7 @@ class Life:
     """The highest incarnation of the previous run, if its state file still exists."""
 
 
-class Machine:
+class SimulatedMachine:
     """A machine, named like its node. `look_at` gets each datagram before it is sent, `touched` is called after
     changes."""
 
@@ -123,12 +123,12 @@ class Machine:
         split: bool,
         profile: str,
         rng: Random,
-        look_at: Callable[[Machine, bytes], None],
-        touched: Callable[[Machine], None],
-        report_fault: Callable[[Machine, str], None],
+        look_at: Callable[[SimulatedMachine, bytes], None],
+        touched: Callable[[SimulatedMachine], None],
+        report_fault: Callable[[SimulatedMachine, str], None],
         retain_failed: float = RETAIN_FAILED,
         overlay_net: Network = OVERLAY_NET,
-        can_handshake: Callable[[Machine, bytes], bool] = lambda *_: False,
+        can_handshake: Callable[[SimulatedMachine, bytes], bool] = lambda *_: False,
         owner: Owner | None = None,
     ) -> None:
         self.name = self.host_name = name
@@ -187,7 +187,7 @@ class Machine:
 
     # --- actions of the administrator
 
-    def start(self, *contacts: Machine) -> None:
+    def start(self, *contacts: SimulatedMachine) -> None:
         """Start each process that does not run. The agent joins `contacts`, or the members that it remembers."""
         if self.helper is None:
             self._start_helper()
@@ -302,7 +302,7 @@ class Machine:
     def revoked_in_helper(self) -> frozenset[bytes]:
         return frozenset(map(bytes.fromhex, self.system.revocations.decode().split()[::2]))
 
-    def copy_disk_from(self, original: Machine) -> None:
+    def copy_disk_from(self, original: SimulatedMachine) -> None:
         """Get the node key, the token's range and the state file of another machine, as its clone would."""
         self.address_range = original.address_range
         self._first_at, self._node_keys, self.disk.content = (

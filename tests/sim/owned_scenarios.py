@@ -8,7 +8,7 @@ from typing import Final
 from tests.lab.owner import Owner
 from tests.sim import scenarios
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import GREETING, PROBE, RETRY, SPREAD, STREAM, SUSPICION, SYNC, join_wait
 from tests.sim.world.owned import owned_second_day
 from tests.sim.world.thief import a_thief_lies
@@ -59,8 +59,9 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
     first.start()
     for machine in machines[1:]:
         machine.start(first)
-    admitted: dict[Machine, Owner] = dict.fromkeys(machines[:2], owner)  # with the signers of their certificates
-    revoked: list[Machine] = []
+    # The admitted machines, with the signers of their certificates.
+    admitted: dict[SimulatedMachine, Owner] = dict.fromkeys(machines[:2], owner)
+    revoked: list[SimulatedMachine] = []
     cluster.publish(first, *(machine.get_certificate(owner) for machine in admitted))
     token = Owner(rng.randbytes(32), owner.net)
     for _ in range(rng.randint(5, 9)):
@@ -119,19 +120,19 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
     cluster.until(lambda: not any(map(_has_tunnels, revoked)), within=RETRY, what="revoked nodes close their tunnels")
 
 
-def _list_orphans(revoked: Iterable[Machine], admitted: Iterable[Machine]) -> list[SignedStatement]:
+def _list_orphans(revoked: Iterable[SimulatedMachine], admitted: Iterable[SimulatedMachine]) -> list[SignedStatement]:
     """Return the statements that only revoked machines hold. Nobody will listen to those, so the owner has to deliver
     these statements again."""
     safe = set(_list_statements(admitted))
     return [signed for signed in _list_statements(revoked) if signed not in safe]
 
 
-def _list_statements(machines: Iterable[Machine]) -> list[SignedStatement]:
+def _list_statements(machines: Iterable[SimulatedMachine]) -> list[SignedStatement]:
     agents = [machine.agent for machine in machines if machine.agent is not None]
     return [signed for agent in agents for signed in agent.core.local_node.ownership.statements]
 
 
-def _has_tunnels(machine: Machine) -> bool:
+def _has_tunnels(machine: SimulatedMachine) -> bool:
     return machine.helper is not None and bool(machine.helper.peers)
 
 

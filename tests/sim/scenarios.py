@@ -26,7 +26,7 @@ from privhelper.addressing import Address, derive, is_edge
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.helper import SLOWEST
 from tests.sim.hostile_member import MAX_FAKES, Attacker
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.underlay import TODAY
 from tests.sim.world.second_day import second_day
 from tests.sim.world.slow import slow_second_day
@@ -91,7 +91,7 @@ scenario(slow_second_day)
 # --- actions of an operator
 
 
-def start_mesh(cluster: Cluster, size: int, *, split: bool | None = None) -> list[Machine]:
+def start_mesh(cluster: Cluster, size: int, *, split: bool | None = None) -> list[SimulatedMachine]:
     """Start the machines n1, n2 …, which all join n1, and wait until the mesh is complete."""
     machines = [cluster.add(f"n{number}", split=split) for number in range(1, size + 1)]
     machines[0].start()
@@ -102,11 +102,11 @@ def start_mesh(cluster: Cluster, size: int, *, split: bool | None = None) -> lis
     return machines
 
 
-def _layout(machine: Machine) -> str:
+def _layout(machine: SimulatedMachine) -> str:
     return "split" if machine.split else "launcher"
 
 
-def restart(cluster: Cluster, machine: Machine, *contacts: Machine) -> None:
+def restart(cluster: Cluster, machine: SimulatedMachine, *contacts: SimulatedMachine) -> None:
     """Restart a running machine: only its agent, if the layout allows that, or both processes."""
     if machine.split and machine.helper is not None and machine.life is not None and cluster.rng.random() < 0.5:
         cluster.report(f"{machine.name}: its agent is restarted")
@@ -117,7 +117,7 @@ def restart(cluster: Cluster, machine: Machine, *contacts: Machine) -> None:
     machine.start(*contacts)
 
 
-def stop(cluster: Cluster, machine: Machine) -> None:
+def stop(cluster: Cluster, machine: SimulatedMachine) -> None:
     """Stop a machine. It leaves the mesh."""
     cluster.report(f"{machine.name} is stopped")
     machine.stop()
@@ -127,7 +127,7 @@ def stop(cluster: Cluster, machine: Machine) -> None:
 
 
 def cut_and_heal(
-    cluster: Cluster, machines: Sequence[Machine], alone: Sequence[Machine], cut: Callable[[], None]
+    cluster: Cluster, machines: Sequence[SimulatedMachine], alone: Sequence[SimulatedMachine], cut: Callable[[], None]
 ) -> None:
     """Cut the network, wait a random time, and heal it. Then the mesh must become complete by itself.
 
@@ -181,7 +181,7 @@ def join_in_bad_weather(cluster: Cluster) -> None:
     cluster.weather.duplicate = rng.uniform(0, 0.3)
     cluster.weather.stray = rng.uniform(0, 0.2)
     cluster.report(f"{cluster.weather}")
-    machines: list[Machine] = []
+    machines: list[SimulatedMachine] = []
     for number in range(1, rng.randint(4, 7) + 1):
         machine = cluster.add(f"n{number}")
         cluster.report(f"{machine.name} ({_layout(machine)}) starts")
@@ -352,12 +352,12 @@ def agents_are_restarted(cluster: Cluster) -> None:
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + SUSPICION + SPREAD + SYNC)
 
 
-def _in_force(machine: Machine) -> list:
+def _in_force(machine: SimulatedMachine) -> list:
     assert machine.helper is not None
     return machine.helper.peers
 
 
-def _keeps_its_peers(machine: Machine, names: set[str]) -> Iterator[str]:
+def _keeps_its_peers(machine: SimulatedMachine, names: set[str]) -> Iterator[str]:
     if machine.helper is not None and not names <= (there := {peer.name for peer in _in_force(machine)}):
         yield f"{machine.name} has lost the tunnels to {sorted(names - there)}"
 
@@ -438,7 +438,7 @@ def some_are_forgotten(cluster: Cluster) -> None:
         cluster.report(f"{away.name} crashes")
         away.crash()
     cluster.run(rng.choice((rng.uniform(0, 20), PROBE + SUSPICION, rng.uniform(60, 200))))
-    back: list[Machine] = []
+    back: list[SimulatedMachine] = []
     for operator in rng.sample((first, second), rng.randint(1, 2)):
         for machine in lost:
             cluster.report(f"{operator.name}: forget {machine.name}")
@@ -653,7 +653,7 @@ def keys_are_invented(cluster: Cluster) -> None:
     cluster.converge(machines, within=MAX_SWITCH_DELAY_S + SPREAD + SYNC)
 
 
-def _invent_keys(cluster: Cluster, attacker: Endpoint, machines: Sequence[Machine]) -> None:
+def _invent_keys(cluster: Cluster, attacker: Endpoint, machines: Sequence[SimulatedMachine]) -> None:
     """Send new keys to some machines or to all, in datagrams under the key of each."""
     rng = cluster.rng
     epochs = {
@@ -678,7 +678,7 @@ def _invent_keys(cluster: Cluster, attacker: Endpoint, machines: Sequence[Machin
             cluster.underlay.send_datagram(attacker, machine.at, packet)
 
 
-def _primaries(machines: Sequence[Machine]) -> set[bytes]:
+def _primaries(machines: Sequence[SimulatedMachine]) -> set[bytes]:
     return {machine.keys.primary.key for machine in machines if machine.keys is not None}
 
 
@@ -695,7 +695,7 @@ def kernels_refuse(cluster: Cluster) -> None:
     """
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(4, 6))
-    away: Machine | None = None
+    away: SimulatedMachine | None = None
     for _ in range(rng.randint(4, 8)):
         machine = rng.choice(machines)
         match rng.choice(("refuse", "disk", "meddle", "go")):
@@ -827,7 +827,7 @@ def everything(cluster: Cluster) -> None:
     cluster.converge(machines, within=SPREAD + SYNC)
 
 
-def _calm_and_start(cluster: Cluster, machines: Sequence[Machine]) -> None:
+def _calm_and_start(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> None:
     """End all faults, and start the machines that do not run."""
     cluster.calm()
     cluster.run(max(8.0, *(machine.remaining_pause for machine in machines)))
@@ -837,7 +837,7 @@ def _calm_and_start(cluster: Cluster, machines: Sequence[Machine]) -> None:
             machine.start(*cluster.others(machine))
 
 
-def _trouble(cluster: Cluster, machines: Sequence[Machine]) -> None:
+def _trouble(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> None:
     rng = cluster.rng
     machine = rng.choice(machines)
     match rng.choice(

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
@@ -23,25 +23,25 @@ ADDRESS_CHANGE_S = 5.0
 """Seconds until the other members have found the old address silent, and use the new one."""
 
 
-def send_messages(cluster: Cluster, to: Machine, *messages: Message) -> None:
+def send_messages(cluster: Cluster, to: SimulatedMachine, *messages: Message) -> None:
     """Send messages as the moving member, or as a member that passes them on."""
     parts = [encode(message) for message in messages]
     nonce = cluster.rng.randbytes(12)
     cluster.underlay.send_datagram(cluster.place(), to.at, encrypt_packet(parts, Keyring([KEY]), nonce))
 
 
-def has_tunnel(machine: Machine, name: str) -> bool:
+def has_tunnel(machine: SimulatedMachine, name: str) -> bool:
     """Return whether the machine has a tunnel to the member `name`."""
     assert machine.helper is not None
     return name in {peer.name for peer in machine.helper.peers}
 
 
-def find_lost_tunnel(machine: Machine, name: str) -> list[str]:
+def find_lost_tunnel(machine: SimulatedMachine, name: str) -> list[str]:
     """Report a missing tunnel to the member `name`."""
     return [] if has_tunnel(machine, name) else [f"{machine.name} has lost its tunnel"]
 
 
-def start_mesh_with_crashed_member(cluster: Cluster) -> tuple[list[Machine], Member]:
+def start_mesh_with_crashed_member(cluster: Cluster) -> tuple[list[SimulatedMachine], Member]:
     """Start a mesh whose last machine then crashes. Return the other machines, and their record of the crashed one."""
     *machines, moved = start_mesh(cluster, 3)
     cluster.forged = True
@@ -84,7 +84,7 @@ def test_a_leave_without_a_new_address_ends_the_tunnel() -> None:
         )
 
 
-def start_moving_mesh(cluster: Cluster, size: int) -> list[Machine]:
+def start_moving_mesh(cluster: Cluster, size: int) -> list[SimulatedMachine]:
     """Start a mesh of machines whose agents follow a new address."""
     machines = [cluster.add(f"n{number}") for number in range(1, size + 1)]
     for machine in machines:

@@ -9,7 +9,7 @@ import pytest
 from privhelper.addressing import Address
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.hostile_member import Attacker, colliding_name
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
@@ -22,7 +22,7 @@ KEY = b"\x05" * 31 + b"\x01"
 class FalseClaimant(Attacker):
     """An attacker that answers for its invented members, and does nothing else by itself."""
 
-    def __init__(self, cluster: Cluster, victims: list[Machine]) -> None:
+    def __init__(self, cluster: Cluster, victims: list[SimulatedMachine]) -> None:
         super().__init__(cluster, victims)
         for home in self._addresses:
             self.underlay.settle_at(home)
@@ -41,13 +41,13 @@ class FalseClaimant(Attacker):
             self._send(machine, [Dead(self._fakes.pop(fake.node, fake).incarnation, fake.node, fake.node)])
 
 
-def get_overlay_addr(machine: Machine) -> Address:
+def get_overlay_addr(machine: SimulatedMachine) -> Address:
     """Return the overlay address of the machine."""
     assert machine.overlay_addr is not None
     return machine.overlay_addr
 
 
-def find_lost_tunnel(machine: Machine, victim: Machine) -> list[str]:
+def find_lost_tunnel(machine: SimulatedMachine, victim: SimulatedMachine) -> list[str]:
     """Report if `machine` has no tunnel to `victim`, or one with another key."""
     assert machine.helper is not None
     assert victim.helper is not None

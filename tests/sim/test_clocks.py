@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
 from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
@@ -19,7 +19,7 @@ MAX_HEALING_S = 120.0
 DAY = 86_400
 
 
-def problems(cluster: Cluster, machine: Machine) -> list[str]:
+def problems(cluster: Cluster, machine: SimulatedMachine) -> list[str]:
     """Return the problems that `wesher status` shows on this machine."""
     answers: list[Any] = []
 
@@ -36,7 +36,7 @@ def problems(cluster: Cluster, machine: Machine) -> list[str]:
     return found
 
 
-def start_with_wrong_clock(cluster: Cluster, seconds: int) -> list[Machine]:
+def start_with_wrong_clock(cluster: Cluster, seconds: int) -> list[SimulatedMachine]:
     """Return a mesh of three machines. The clock of the last one is wrong by `seconds`, and it has run for a while."""
     machines = start_mesh(cluster, 3)
     machines[2].crash()

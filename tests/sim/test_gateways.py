@@ -10,7 +10,7 @@ import pytest
 
 from privhelper.options import AcceptedSubnet
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC
 from tests.sim.virtual_system import virtual_system
 from wesher.agent import subnets
@@ -66,7 +66,7 @@ class Gateways:
         yield from ()
 
     @property
-    def present(self) -> Machine:
+    def present(self) -> SimulatedMachine:
         """The gateway in use."""
         return self.cluster.machines[self.used[-1]]
 

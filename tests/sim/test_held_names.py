@@ -6,15 +6,15 @@ import pytest
 
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC, start_mesh, stop
 
 
-def has_name(machine: Machine, other: Machine) -> bool:
+def has_name(machine: SimulatedMachine, other: SimulatedMachine) -> bool:
     return any(name == other.name for _, name in machine.system.hosts.lines)
 
 
-def start_services(cluster: Cluster, size: int) -> list[Machine]:
+def start_services(cluster: Cluster, size: int) -> list[SimulatedMachine]:
     machines = start_mesh(cluster, size, split=True)
     cluster.until(lambda: all(len(one.system.hosts.lines) == size - 1 for one in machines), within=SPREAD, what="names")
     return machines

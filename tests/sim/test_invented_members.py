@@ -8,7 +8,7 @@ import pytest
 
 from privhelper.addressing import derive
 from tests.sim.cluster import Cluster
-from tests.sim.machine import OVERLAY_NET, Machine
+from tests.sim.machine import OVERLAY_NET, SimulatedMachine
 from tests.sim.network import KEY, PORT
 from tests.sim.underlay import Pipe
 from tests.sim.virtual_system import virtual_system
@@ -85,7 +85,7 @@ class Insider:
         self._cluster.underlay.after(1.0, self.announce)
 
 
-def are_connected(*machines: Machine) -> bool:
+def are_connected(*machines: SimulatedMachine) -> bool:
     """Return whether each machine has a tunnel to all others."""
     names = {machine.name for machine in machines}
     return all(
@@ -94,7 +94,7 @@ def are_connected(*machines: Machine) -> bool:
     )
 
 
-def add_small_machine(cluster: Cluster, name: str) -> Machine:
+def add_small_machine(cluster: Cluster, name: str) -> SimulatedMachine:
     """Add a machine with MAX_PEERS places."""
     machine = cluster.add(name)
     machine.max_peers = MAX_PEERS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import Cluster, Fault
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
@@ -24,12 +24,12 @@ MAX_SPREAD_S = 5.0
 """Seconds in which new metadata reach all members of a small mesh by gossip."""
 
 
-def sees_all(machine: Machine, count: int) -> bool:
+def sees_all(machine: SimulatedMachine, count: int) -> bool:
     """Return whether gossip on this machine has so many live members, the machine included."""
     return machine.node is not None and sum(member.is_live for member in machine.node.members()) == count
 
 
-def get_primary_key(machine: Machine) -> bytes:
+def get_primary_key(machine: SimulatedMachine) -> bytes:
     """Return the primary key of the machine."""
     assert machine.keys is not None
     return machine.keys.primary.key

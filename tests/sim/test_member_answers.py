@@ -10,7 +10,7 @@ import pytest
 
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
 from wesher.agent.tunnels import reports
@@ -28,7 +28,7 @@ class Scene:
         self.cluster.approves_machines = True
         self.witness, self.laptop, self.liar = start_mesh(self.cluster, 3)
 
-    def move_laptop_to(self, machine: Machine) -> None:
+    def move_laptop_to(self, machine: SimulatedMachine) -> None:
         """Have the witness believe that the laptop is at this machine's address, which takes only a rumour."""
         self.cluster.forged = True
         self.laptop.pause(60)  # or it would refute the rumour
@@ -46,7 +46,7 @@ class Scene:
             what="the witness believes the rumour",
         )
 
-    def _run(self, machine: Machine, work: Coroutine[Any, Any, Any]) -> Any:
+    def _run(self, machine: SimulatedMachine, work: Coroutine[Any, Any, Any]) -> Any:
         """Run `work` in the machine's agent, and return its result."""
         task = machine.life.loop.create_task(work)
         machine.life.loop.wake()

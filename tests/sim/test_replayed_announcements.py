@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
@@ -18,7 +18,7 @@ FORGOTTEN = 3 * SwimConfig.mesh().gossip_to_the_dead
 """Seconds after which no node has a record of a member that is gone."""
 
 
-def record_announcement(machine: Machine) -> bytes:
+def record_announcement(machine: SimulatedMachine) -> bytes:
     """Return the packet with which a machine announces itself now."""
     assert machine.node is not None
     return encrypt_packet([encode(machine.node.me.as_alive())], Keyring([KEY]), bytes(12))

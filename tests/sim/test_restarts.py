@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
 from wesher.agent.agent import HELPER_STOP_TIMEOUT_S
@@ -17,8 +17,10 @@ from wesher.agent.agent import HELPER_STOP_TIMEOUT_S
 def test_an_agent_only_waits_for_a_helper_that_may_be_stopping_too(
     stops_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make_config = Machine._config
-    monkeypatch.setattr(Machine, "_config", lambda *args: replace(make_config(*args), stops_before_helper=stops_first))
+    make_config = SimulatedMachine._config
+    monkeypatch.setattr(
+        SimulatedMachine, "_config", lambda *args: replace(make_config(*args), stops_before_helper=stops_first)
+    )
     with virtual_system():
         cluster = Cluster("a restart")
         _, machine = start_mesh(cluster, 2, split=True)

@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from tests.deploy.containers import Machine
+from tests.deploy.containers import PodmanMachine
 from tests.lab import Lab, Node, until
 from tests.lab.mesh import (
     AGENT_UID,
@@ -38,7 +38,7 @@ wireguard_link.delete_link(netlink, wireguard_link.find_link(netlink, "wgoverlay
 """
 
 
-def start_helper(machine: Machine) -> None:
+def start_helper(machine: PodmanMachine) -> None:
     """Start the helper without root, which podman allows."""
     machine.node.run("chown", str(HELPER_UID), "/etc/hosts")
     machine.node.run("install", "-d", "-m", "1777", "/run/line")
@@ -49,7 +49,7 @@ def start_helper(machine: Machine) -> None:
     until(lambda: INTERFACE in machine.node.links(), 20, "the helper has made its link")
 
 
-def start_agent(machine: Machine) -> None:
+def start_agent(machine: PodmanMachine) -> None:
     """Start the agent without any capability."""
     for directory in ("/run/wesher", "/var/lib/wesher"):
         machine.node.run("install", "-d", "-o", str(AGENT_UID), "-m", "700", directory)
@@ -70,7 +70,7 @@ def test_sidecars_make_a_mesh_on_the_kernels_wireguard() -> None:
     """The other node runs without containers. The agent cannot change the link. A new agent finds the same state, and
     if both containers stop, the node leaves the mesh."""
     with Lab(2) as lab:
-        machine, other = Machine(lab.nodes[0]), lab.nodes[1]
+        machine, other = PodmanMachine(lab.nodes[0]), lab.nodes[1]
         node = machine.node
         start_helper(machine)
         start_agent(machine)

@@ -31,7 +31,7 @@ from tests.contract.device_contract import (
     check_device,
     set_peers,
 )
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 from wesher.launcher.wireguard.link import is_unconfigured
@@ -58,7 +58,7 @@ class KernelSubject:
 
     backend = Backend.KERNEL
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: NamespaceMachine) -> None:
         self._machine = machine
         self._generic = link.open_generic_netlink()
         self.make_link()
@@ -113,7 +113,7 @@ class KernelSubject:
 
 
 @pytest.fixture
-def subject(machine: Machine) -> Iterator[KernelSubject]:
+def subject(machine: NamespaceMachine) -> Iterator[KernelSubject]:
     """Return the device on a link in a separate network."""
     made = KernelSubject(machine)
     yield made
@@ -131,7 +131,7 @@ def test_the_kernels_wireguard_keeps_the_contract(check: Claim, subject: KernelS
     check_device(make, check)
 
 
-def test_the_device_changes_only_its_own_link(subject: KernelSubject, machine: Machine) -> None:
+def test_the_device_changes_only_its_own_link(subject: KernelSubject, machine: NamespaceMachine) -> None:
     """Another WireGuard link exists, and later it even gets the name of the device's link."""
     machine.ip("link add other type wireguard")
     wg("set", "other", "private-key", "/dev/stdin", "listen-port", "9", stdin=encoded(b"\x42" * 32))

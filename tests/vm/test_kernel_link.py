@@ -16,7 +16,7 @@ from privhelper.netlink import Netlink
 from privhelper.options import Pinned
 from privhelper.rtnetlink import HostLink
 from tests.contract.device_contract import PORT
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.link import WIREGUARD, is_unconfigured
 from wesher.launcher.wireguard.link_setup import create_kernel_link
@@ -29,7 +29,7 @@ KEY = "eE6IZ9yI4p2VHqUq0rFOdO0V3Qd3S0c8nqk8lX4mT1Q="
 
 
 @pytest.fixture
-def routing(machine: Machine) -> Iterator[Netlink]:
+def routing(machine: NamespaceMachine) -> Iterator[Netlink]:
     """Return the netlink connection of the machine's network."""
     with closing(links.open_rtnetlink()) as opened:
         yield opened
@@ -60,7 +60,7 @@ STALE = {
 
 
 @pytest.mark.parametrize("kind", STALE)
-def test_a_link_of_an_earlier_run_is_replaced(kind: str, routing: Netlink, machine: Machine) -> None:
+def test_a_link_of_an_earlier_run_is_replaced(kind: str, routing: Netlink, machine: NamespaceMachine) -> None:
     """The earlier run can have been killed at any time."""
     _make_link(machine, STALE[kind])
     before = links.find_link(routing, NAME)
@@ -79,7 +79,7 @@ FOREIGN = {
 
 
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_a_foreign_wireguard_link_is_not_changed(kind: str, routing: Netlink, machine: Machine) -> None:
+def test_a_foreign_wireguard_link_is_not_changed(kind: str, routing: Netlink, machine: NamespaceMachine) -> None:
     """The error message explains what the user can do."""
     _make_link(machine, FOREIGN[kind])
     before = shown("-details", "link")
@@ -89,7 +89,7 @@ def test_a_foreign_wireguard_link_is_not_changed(kind: str, routing: Netlink, ma
     assert before == shown("-details", "link")
 
 
-def test_a_link_of_another_type_is_not_changed_even_with_our_alias(routing: Netlink, machine: Machine) -> None:
+def test_a_link_of_another_type_is_not_changed_even_with_our_alias(routing: Netlink, machine: NamespaceMachine) -> None:
     """An alias proves nothing, because any privileged program can set it."""
     machine.ip(f"link add {NAME} type bridge", f"link set {NAME} alias {ALIAS}")
     before = shown("-details", "link")
@@ -108,7 +108,7 @@ def test_a_failed_start_leaves_no_link(routing: Netlink) -> None:
     assert links.find_link(routing, NAME) is None
 
 
-def _make_link(machine: Machine, then: list[str]) -> None:
+def _make_link(machine: NamespaceMachine, then: list[str]) -> None:
     machine.ip(f"link add {NAME} type wireguard")
     for command in then:
         if command.startswith("peer"):

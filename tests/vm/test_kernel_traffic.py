@@ -12,7 +12,7 @@ import pytest
 
 from privhelper.wireguard import KernelDevice
 from tests.contract.device_contract import PINNED, Device
-from tests.contract.machine import Machine
+from tests.contract.machine import NamespaceMachine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
 from wesher.common.host.wireguard import Backend
@@ -22,18 +22,20 @@ pytestmark = pytest.mark.vm
 
 
 @pytest.fixture
-def far(machine: Machine) -> Iterator[Machine]:
+def far(machine: NamespaceMachine) -> Iterator[NamespaceMachine]:
     """Return a machine that is connected to the machine of the test."""
     with wired(machine) as made:
         yield made
 
 
 @pytest.mark.parametrize("families", FAMILIES)
-def test_packets_pass_through_the_kernels_wireguard(families: str, machine: Machine, far: Machine) -> None:
+def test_packets_pass_through_the_kernels_wireguard(
+    families: str, machine: NamespaceMachine, far: NamespaceMachine
+) -> None:
     """Overlay and underlay can be IPv4 or IPv6."""
     with ExitStack() as opened:
 
-        def make(there: Machine, private_key: bytes) -> Device:
+        def make(there: NamespaceMachine, private_key: bytes) -> Device:
             there.ip(f"link add {INTERFACE} type wireguard")
             generic = opened.enter_context(closing(link.open_generic_netlink()))
             family = link.find_wireguard_family()

@@ -24,7 +24,7 @@ from unittest.mock import patch
 
 from security.fuzz.tape import Tape
 from tests.lab.compression import compress_message
-from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Machine, Network, make_keys, make_ownership
+from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, GossipNode, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
 from wesher.agent.mesh.revocation_digests import hash_revocations
 from wesher.agent.swim.event import Event, PushPullFinished, StatementsReceived, ViewQueryFinished
@@ -134,7 +134,7 @@ def check(data: bytes) -> None:
         assert not _can_open(sent.plain)
 
 
-def _move(network: Network, victim: Machine, tape: Tape) -> None:
+def _move(network: Network, victim: GossipNode, tape: Tape) -> None:
     """Send something to the node, or have it dial the attacker, who then answers from the tape."""
     network.now += 1.0
     match tape.number() % MOVES:
@@ -179,7 +179,7 @@ def _say(tape: Tape, request: bytes = b"") -> bytes:
     return _DISGUISES[wrapping - 2].seal(message, _VICTIM, request_nonce)
 
 
-def _look_at(victim: Machine) -> object:
+def _look_at(victim: GossipNode) -> object:
     node = victim.node
     own = node.identity.endpoint, node.identity.is_reached, node.identity.other_reached_ip
     return node.members(), victim.ownership.saved_statements, own, node.heard_at, node.queued_broadcasts

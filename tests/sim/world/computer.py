@@ -12,7 +12,7 @@ from privhelper.addressing import Address
 from privhelper.rules import LOOPBACK, PeerVerdict, Surroundings
 from tests.contract.fakes import FakeLink, Kernel
 from tests.sim.loop import VirtualLoop
-from tests.sim.machine import Machine
+from tests.sim.machine import SimulatedMachine
 from tests.sim.network import KEY
 from tests.sim.world.host import Host, Sockets
 from tests.sim.world.wireguard import WireGuard
@@ -26,7 +26,7 @@ from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.state.saved_state import SavedNode, SavedState
 
 
-class Computer(Machine):
+class Computer(SimulatedMachine):
     """A machine on `host`. `contacts` is its setting --join."""
 
     def __init__(self, *arguments: Any, host: Host, **options: Any) -> None:

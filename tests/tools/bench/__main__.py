@@ -19,7 +19,7 @@ import click
 from tests.lab.backends import CHOSEN
 from tests.lab.lab import PRIVATE
 from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
-from tests.tools.bench.machine import Machine, inspect_machine
+from tests.tools.bench.machine import MachineSpecs, inspect_machine
 from tests.tools.bench.measurements import COMPARISON, Turn, list_measurements, run_batch, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Contender, Program
@@ -178,14 +178,14 @@ def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -
     return batches
 
 
-def find_caveat(machine: Machine, options: argparse.Namespace) -> str | None:
+def find_caveat(machine: MachineSpecs, options: argparse.Namespace) -> str | None:
     """Return why this run's figures mustn't be published, if there is a reason."""
     if machine.is_emulated:
         return "they come from an emulator"
     return "a quick run is too short" if options.quick else None
 
 
-def write_files(rows: list[Row], failures: list[str], machine: Machine, options: argparse.Namespace) -> None:
+def write_files(rows: list[Row], failures: list[str], machine: MachineSpecs, options: argparse.Namespace) -> None:
     """Write the results as JSON and as a table."""
     caveat = find_caveat(machine, options)
     run = {"date": time.strftime("%Y-%m-%d"), "arguments": sys.argv[1:], "machine": machine._asdict(), "caveat": caveat}

@@ -12,7 +12,7 @@ EMULATORS: Final = ("qemu", "bochs")
 """As systemd-detect-virt names them. QEMU with hardware acceleration is `kvm`."""
 
 
-class Machine(NamedTuple):
+class MachineSpecs(NamedTuple):
     wireguard: str
     kernel: str
     cores: int
@@ -28,7 +28,7 @@ class Machine(NamedTuple):
         return f"wesher ran on {wireguard}, with {host}."
 
 
-def inspect_machine() -> Machine:
+def inspect_machine() -> MachineSpecs:
     """Unlike the tests, the benchmark prefers the kernel's WireGuard, as a real node does."""
     wireguard = os.environ.get(CHOSEN, AUTO)
     if wireguard == AUTO:
@@ -36,4 +36,4 @@ def inspect_machine() -> Machine:
     virtualization = "unknown"
     if detect := shutil.which("systemd-detect-virt"):
         virtualization = subprocess.run([detect, "--vm"], stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
-    return Machine(wireguard, os.uname().release, len(os.sched_getaffinity(0)), virtualization)
+    return MachineSpecs(wireguard, os.uname().release, len(os.sched_getaffinity(0)), virtualization)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from privhelper.addressing import derive, is_edge
 from tests.lab.mesh import overlay_addresses
-from tests.tools.soak.machine import SPLIT, Machine
+from tests.tools.soak.machine import SPLIT, SoakMachine
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
@@ -33,79 +33,79 @@ class Event:
 
     kind: str
     name: str
-    candidates: Callable[[Soak], list[Machine]]
-    happen: Callable[[Soak, Machine], str]
+    candidates: Callable[[Soak], list[SoakMachine]]
+    happen: Callable[[Soak, SoakMachine], str]
     needs: str = ""
 
 
 # --- machines
 
 
-def _stoppable(soak: Soak) -> list[Machine]:
+def _stoppable(soak: Soak) -> list[SoakMachine]:
     """Return the running machines that may be taken away. The number of missing machines is limited, so that a mesh
     remains."""
     return [m for m in soak.machines if m.is_up and not m.witness and (m in soak.cut_off or soak.may_lose_one)]
 
 
-def _stoppable_split(soak: Soak) -> list[Machine]:
+def _stoppable_split(soak: Soak) -> list[SoakMachine]:
     return [m for m in _stoppable(soak) if m.layout == SPLIT]
 
 
-def _in_reach(soak: Soak) -> list[Machine]:
+def _in_reach(soak: Soak) -> list[SoakMachine]:
     """Return the running machines that are not cut off. Shortly after a key rotation there are none, because a node
     holds only a limited number of keys."""
     return [m for m in soak.machines if m.is_up and m not in soak.cut_off] if soak.may_rotate else []
 
 
-def _movable(soak: Soak) -> list[Machine]:
+def _movable(soak: Soak) -> list[SoakMachine]:
     """Return the running machines to which no `--join` points. An operator who moves another machine would change
     `--join` too."""
     return [m for m in soak.machines if m.is_up and not m.witness and not m.router]
 
 
-def _stoppable_without_nat(soak: Soak) -> list[Machine]:
+def _stoppable_without_nat(soak: Soak) -> list[SoakMachine]:
     return [m for m in _stoppable(soak) if not m.router]
 
 
-def _stoppable_in_reach(soak: Soak) -> list[Machine]:
+def _stoppable_in_reach(soak: Soak) -> list[SoakMachine]:
     return [m for m in _stoppable(soak) if m not in soak.cut_off]
 
 
-def _behind_nat(soak: Soak) -> list[Machine]:
+def _behind_nat(soak: Soak) -> list[SoakMachine]:
     return [m for m in soak.machines if m.router]
 
 
-def _cuttable(soak: Soak) -> list[Machine]:
+def _cuttable(soak: Soak) -> list[SoakMachine]:
     return [m for m in soak.machines if m not in soak.cut_off and m.is_up] if soak.may_lose_one else []
 
 
-def _cut_off(soak: Soak) -> list[Machine]:
+def _cut_off(soak: Soak) -> list[SoakMachine]:
     return sorted(soak.cut_off, key=lambda m: m.name)
 
 
 # --- actions
 
 
-def _restart(soak: Soak, machine: Machine) -> str:
+def _restart(soak: Soak, machine: SoakMachine) -> str:
     return soak.take_away(machine, machine.leave, "leaves")
 
 
-def _restart_agent(soak: Soak, machine: Machine) -> str:
+def _restart_agent(soak: Soak, machine: SoakMachine) -> str:
     return soak.take_away(machine, machine.detach, "its agent is stopped")
 
 
-def _crash(soak: Soak, machine: Machine) -> str:
+def _crash(soak: Soak, machine: SoakMachine) -> str:
     return soak.take_away(machine, machine.crash, "crashes")
 
 
-def _kill(program: str) -> Callable[[Soak, Machine], str]:
-    def happen(soak: Soak, machine: Machine) -> str:
+def _kill(program: str) -> Callable[[Soak, SoakMachine], str]:
+    def happen(soak: Soak, machine: SoakMachine) -> str:
         return soak.take_away(machine, partial(machine.kill, program), f"its {program} is killed")
 
     return happen
 
 
-def _cut(soak: Soak, machine: Machine) -> str:
+def _cut(soak: Soak, machine: SoakMachine) -> str:
     others = [m for m in _cuttable(soak) if m is not machine]
     group = [
         machine,
@@ -114,11 +114,11 @@ def _cut(soak: Soak, machine: Machine) -> str:
     return soak.cut(group)
 
 
-def _heal(soak: Soak, machine: Machine) -> str:
+def _heal(soak: Soak, machine: SoakMachine) -> str:
     return soak.heal(machine) if soak.rng.random() < 0.7 else soak.heal_all()
 
 
-def _collide(soak: Soak, machine: Machine) -> str:
+def _collide(soak: Soak, machine: SoakMachine) -> str:
     rival = soak.rng.choice([m for m in soak.machines if m.is_up and m is not machine])
     (address,) = overlay_addresses(rival.node)
     name = find_name(soak, address)
@@ -136,35 +136,35 @@ def find_name(soak: Soak, address: str) -> str:
     raise AssertionError("unreachable")
 
 
-def _move(soak: Soak, machine: Machine) -> str:
+def _move(soak: Soak, machine: SoakMachine) -> str:
     address = soak.free_address()
     return soak.take_away(machine, machine.leave, f"leaves, to be at {address}", address=address)
 
 
-def _crash_and_move(soak: Soak, machine: Machine) -> str:
+def _crash_and_move(soak: Soak, machine: SoakMachine) -> str:
     address = soak.free_address()
     return soak.take_away(machine, machine.crash, f"crashes, to be at {address}", address=address)
 
 
-def _readdress(soak: Soak, machine: Machine) -> str:
+def _readdress(soak: Soak, machine: SoakMachine) -> str:
     former = machine.node.address
     machine.readdress(soak.free_address())
     soak.release_address(former)
     return f"{machine.name}: under it, {former} becomes {machine.node.address}"
 
 
-def _rotate(soak: Soak, machine: Machine) -> str:
+def _rotate(soak: Soak, machine: SoakMachine) -> str:
     soak.rotate(machine)
     return f"{machine.name}: key rotate"
 
 
-def _move_router(soak: Soak, machine: Machine) -> str:
+def _move_router(soak: Soak, machine: SoakMachine) -> str:
     assert machine.router
     machine.router.move()
     return f"{machine.name}'s router moves to {machine.router.address}"
 
 
-def _revoke(soak: Soak, machine: Machine) -> str:
+def _revoke(soak: Soak, machine: SoakMachine) -> str:
     witness = soak.rng.choice([m for m in soak.machines if m.witness])
     end = partial(soak.revoke, machine, witness)
     return soak.take_away(machine, end, f"is revoked through {witness.name}, and gets a new key")
@@ -189,7 +189,7 @@ EVENTS: Final = (
 )
 
 
-def draw(soak: Soak) -> tuple[Event, Machine] | None:
+def draw(soak: Soak) -> tuple[Event, SoakMachine] | None:
     """Return the next event and its machine, or None if no event is possible."""
     possible = [(e, c) for e in EVENTS if e.needs not in soak.lacks and (c := e.candidates(soak))]
     if not possible:

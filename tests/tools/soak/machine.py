@@ -65,7 +65,7 @@ class ProgramRun:
     began: float
 
 
-class Machine:
+class SoakMachine:
     """A machine of the lab. No event stops a `witness`, so that its growth can be measured over the whole run.
 
     `contacts` are the addresses for `--join` at each start. Other machines get `--join` only at their first start, and

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from privhelper.addressing import MAX_ATTEMPT, derive
 from tests.lab.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes, status
-from tests.tools.soak.machine import Machine
+from tests.tools.soak.machine import SoakMachine
 
 BANNER = f"# ! managed automatically by wesher interface {INTERFACE}"
 READ_SCRIPT = (
@@ -42,7 +42,7 @@ class State:
     operators_own: bytes
 
 
-def read_state(machine: Machine) -> State:
+def read_state(machine: SoakMachine) -> State:
     """Read device, link, routes and hosts file. Raise AssertionError or ValueError if one is missing."""
     shown = machine.node.run("sh", "-euc", READ_SCRIPT, check=False)
     dump, _, rest = shown.stdout.partition("\n\n")
@@ -71,7 +71,7 @@ def _documents(text: str) -> list[str]:
     return documents
 
 
-def find_problems(machines: Sequence[Machine]) -> list[str]:
+def find_problems(machines: Sequence[SoakMachine]) -> list[str]:
     """Return all differences to a correct mesh."""
     problems: list[str] = []
     found: dict[str, State] = {}
@@ -88,7 +88,7 @@ def find_problems(machines: Sequence[Machine]) -> list[str]:
     return problems
 
 
-def _addresses(machines: Sequence[Machine], found: dict[str, State]) -> Iterator[str]:
+def _addresses(machines: Sequence[SoakMachine], found: dict[str, State]) -> Iterator[str]:
     """Check that each machine has exactly one overlay address, derived from its name, and that no two have the same."""
     holders: dict[str, str] = {}
     for machine in machines:
@@ -101,7 +101,7 @@ def _addresses(machines: Sequence[Machine], found: dict[str, State]) -> Iterator
                 yield f"{address} is {other}'s and {machine.name}'s"
 
 
-def _compare(machine: Machine, machines: Sequence[Machine], found: dict[str, State]) -> Iterator[str]:
+def _compare(machine: SoakMachine, machines: Sequence[SoakMachine], found: dict[str, State]) -> Iterator[str]:
     has = found[machine.name]
     others = {other.name: other for other in machines if other is not machine}
     truth = {name: (found[name], found[name].addresses) for name in others}
@@ -132,7 +132,7 @@ def _compare(machine: Machine, machines: Sequence[Machine], found: dict[str, Sta
         yield f"the operator's part of the hosts file has changed: {has.operators_own!r}"
 
 
-def find_lost_names(machine: Machine, before: Mapping[str, str], releasable: Collection[str]) -> dict[str, str]:
+def find_lost_names(machine: SoakMachine, before: Mapping[str, str], releasable: Collection[str]) -> dict[str, str]:
     """Return those of the names `before` that a running machine has lost, with their addresses. A name may go if its
     address is `releasable`, or if another node has taken that."""
     names = managed_names(machine.node)
@@ -140,11 +140,11 @@ def find_lost_names(machine: Machine, before: Mapping[str, str], releasable: Col
     return {name: address for name, address in before.items() if name not in names and address not in taken}
 
 
-def list_failed_names(machine: Machine) -> set[str]:
+def list_failed_names(machine: SoakMachine) -> set[str]:
     return {peer["name"] for peer in status(machine.node).get("peers", ()) if peer["state"] == "failed"}
 
 
-def find_status_problem(machine: Machine, size: int) -> str:
+def find_status_problem(machine: SoakMachine, size: int) -> str:
     """Return the problem that `wesher status` reports, or "" if there is none and all `size` members are alive."""
     check = machine.node.wesher("status", "--check", check=False)
     if check.returncode != 0 or check.stdout:
@@ -153,7 +153,7 @@ def find_status_problem(machine: Machine, size: int) -> str:
     return "" if cluster["size"] == cluster["alive"] == size else f"status: {cluster}"
 
 
-def find_unanswered_pings(machine: Machine, machines: Sequence[Machine]) -> list[str]:
+def find_unanswered_pings(machine: SoakMachine, machines: Sequence[SoakMachine]) -> list[str]:
     """Return the machines that do not answer a ping to their names through the overlay."""
     names = [other.name for other in machines if other is not machine]
     shown = machine.node.run("sh", "-c", PING_EACH, "sh", *names, timeout=30 + 8 * len(names))

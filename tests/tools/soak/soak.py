@@ -29,7 +29,7 @@ from tests.lab.mesh import managed_names, overlay_addresses
 from tests.tools.soak import growth, log_check, mesh_check, recovery_limit
 from tests.tools.soak.events import EVENTS, draw
 from tests.tools.soak.growth import Growth
-from tests.tools.soak.machine import LAUNCHED, SPLIT, Machine
+from tests.tools.soak.machine import LAUNCHED, SPLIT, SoakMachine
 from tests.tools.soak.owner import MeshOwner
 
 NET: Final[Network] = ip_network("10.20.30.0/24")
@@ -98,7 +98,7 @@ class Soak:
         self.rng = Random(seed)
         self.lab = lab
         self.numbers = count(1)
-        self.cut_off: set[Machine] = set()
+        self.cut_off: set[SoakMachine] = set()
         self.releasable: set[str] = set()  # the overlay addresses of revoked nodes, and those that two nodes wanted
         # With an owner, the cluster key can't be rotated, and certificates fix the overlay addresses.
         self.lacks = {"key rotate", "free choice of addresses"} if has_owner else {"an owner"}
@@ -111,17 +111,17 @@ class Soak:
         self._directory = directory
         self._say = say
         self._begin = time.monotonic()
-        self._islands: list[list[Machine]] = []
+        self._islands: list[list[SoakMachine]] = []
         self._cut_at: dict[int, float] = {}
         self._rotated_at = -MIN_ROTATION_INTERVAL_S
         self._is_over = Flag()
         self._threads = ThreadPoolExecutor(len(lab.nodes) + 2)
-        self._running: dict[Future[object], Machine | None] = {}
+        self._running: dict[Future[object], SoakMachine | None] = {}
         self._pings: list[Future[object]] = []
         self._log = (directory / "story.txt").open("w", buffering=1)
         self._growths: list[Growth] = []
         self._names_gone: list[float] = []
-        self._names_seen: dict[Machine, dict[str, str]] = {}  # by each witness, at the last measurement
+        self._names_seen: dict[SoakMachine, dict[str, str]] = {}  # by each witness, at the last measurement
         self._event_times: list[float] = []
         self._at_rest: dict[int, int] = {}
         address = "45.33.{}.10" if has_nat else "192.168.77.{}"
@@ -129,7 +129,7 @@ class Soak:
         self.machines = [self._make_machine(number, node) for number, node in enumerate(lab.nodes)]
         self.max_away = max(1, 2 * len(lab.nodes) // 5)
 
-    def _make_machine(self, number: int, node: Node) -> Machine:
+    def _make_machine(self, number: int, node: Node) -> SoakMachine:
         """Return a machine. Every second one has the split layout, and one of five is a witness.
 
         Two of the other machines join two witnesses at each start.
@@ -137,7 +137,7 @@ class Soak:
         nodes = self.lab.nodes
         witnesses = max(2, len(nodes) // 5)
         contacts = [witness.address for witness in nodes[:2]] if number in (witnesses, witnesses + 1) else []
-        return Machine(
+        return SoakMachine(
             node,
             layout=SPLIT if number % 2 else LAUNCHED,
             witness=number < witnesses,
@@ -170,7 +170,7 @@ class Soak:
         self._free.append(address)
 
     def take_away(
-        self, machine: Machine, end: Callable[[], None], words: str, *, name: str = "", address: str = ""
+        self, machine: SoakMachine, end: Callable[[], None], words: str, *, name: str = "", address: str = ""
     ) -> str:
         """Stop a machine with `end`, change its name or address, and start it again after a while."""
         pause = self.rng.choice((0.0, 0.0, self.rng.uniform(0, 3), self.rng.uniform(5, 40)))
@@ -192,7 +192,7 @@ class Soak:
         self.in_background(machine, stop_and_start)
         return f"{machine.name} {words}; back after {pause:.1f} s"
 
-    def in_background(self, machine: Machine, work: Callable[[], object]) -> None:
+    def in_background(self, machine: SoakMachine, work: Callable[[], object]) -> None:
         """Run a slow action in a thread. If it fails, the run ends."""
         self._running[self._threads.submit(work)] = machine
 
@@ -201,7 +201,7 @@ class Soak:
         """Return whether the last rotation was long enough ago."""
         return self._now - self._rotated_at >= MIN_ROTATION_INTERVAL_S
 
-    def rotate(self, machine: Machine) -> None:
+    def rotate(self, machine: SoakMachine) -> None:
         """Rotate the cluster key from this machine. The command may fail if machines come and go meanwhile."""
         self._rotated_at = self._now
         words = ("key", "rotate", "--grace", f"{GRACE:g}", "--wait", f"{ROTATION_TIMEOUT_S:g}")
@@ -218,7 +218,7 @@ class Soak:
 
         self.in_background(machine, command)
 
-    def revoke(self, machine: Machine, through: Machine) -> None:
+    def revoke(self, machine: SoakMachine, through: SoakMachine) -> None:
         """Revoke a running machine, then stop it and remove its key. The owner approves the next one when it starts."""
         assert self._owner
         self.releasable |= overlay_addresses(machine.node)
@@ -227,14 +227,14 @@ class Soak:
         machine.leave()
         machine.remove_key()
 
-    def cut(self, group: list[Machine]) -> str:
+    def cut(self, group: list[SoakMachine]) -> str:
         """Move some machines to a separate network."""
         self._islands.append(group)
         self._cut_at[id(group)] = self._now
         self._divide()
         return f"cut off: {', '.join(machine.name for machine in group)}"
 
-    def heal(self, machine: Machine) -> str:
+    def heal(self, machine: SoakMachine) -> str:
         """Connect a machine again, and all that were cut off with it."""
         island = next(island for island in self._islands if machine in island)
         self._islands.remove(island)

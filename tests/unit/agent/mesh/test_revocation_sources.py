@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Keys, Machine, Network, make_keys
+from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, GossipNode, Keys, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.agent.mesh.revocation_sources import (
     MAX_MISSED_VISITS,
@@ -43,7 +43,7 @@ def learn_source(network: Network, contact: Endpoint, keys: Keys = LAPTOP) -> Re
     return find_revocation_source(event)
 
 
-def start_server(network: Network, reached_at: Endpoint, **advertised: object) -> Machine:
+def start_server(network: Network, reached_at: Endpoint, **advertised: object) -> GossipNode:
     server = network.machines[reached_at] = network.start(SERVER)
     server.node.update_meta(metadata.encode(replace(metadata.decode(SERVER.meta), **advertised)))
     return server

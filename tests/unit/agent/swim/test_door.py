@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from security.fuzz.targets import door as attack
-from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, TODAY, Keys, Machine, Network, make_keys
+from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, TODAY, GossipNode, Keys, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.admin.diagnosis.probes import _encode_padded_ping
 from wesher.agent.swim.event import PushPullFinished, ReportRequested, StatementsReceived, TurnedAway, ViewQueryFinished
@@ -46,16 +46,16 @@ ALL = ("",)
 
 
 @pytest.fixture
-def alpha(network: Network) -> Machine:
+def alpha(network: Network) -> GossipNode:
     """A node that knows bravo and charlie, which don't run, and that the thief is revoked."""
     return network.introduce(network.start(A, REVOCATION), B, C)
 
 
-def list_failures(machine: Machine) -> list[str]:
+def list_failures(machine: GossipNode) -> list[str]:
     return [one.failure for one in machine.events if isinstance(one, PushPullFinished | ViewQueryFinished)]
 
 
-def list_requests(network: Network, machine: Machine) -> list[MessageType]:
+def list_requests(network: Network, machine: GossipNode) -> list[MessageType]:
     sent = (one for one in network.sent if one.sender is machine and one.to is not None and not one.is_datagram)
     return [MessageType(one.plain[0]) for one in sent]
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.lab.owned_nodes import OUTSIDE, OWNER, Machine, Network, make_keys, make_ownership
+from tests.lab.owned_nodes import OUTSIDE, OWNER, GossipNode, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
 from wesher.agent.swim.io import Correspondent
 from wesher.common.wire.codec import encode
@@ -32,18 +32,20 @@ def select(revocations: Collection[SignedStatement], owners: Sequence[Owner]) ->
     return {signed for signed in revocations if SIGNERS[signed] in owners}
 
 
-def get_revocations(machine: Machine) -> set[SignedStatement]:
+def get_revocations(machine: GossipNode) -> set[SignedStatement]:
     return set(machine.ownership.statements.revocations)
 
 
-def start_pair(network: Network, owners: Sequence[Sequence[Owner]] = ([OWNER], [OWNER])) -> tuple[Machine, Machine]:
+def start_pair(
+    network: Network, owners: Sequence[Sequence[Owner]] = ([OWNER], [OWNER])
+) -> tuple[GossipNode, GossipNode]:
     alpha = network.start(A, *B.chain, owners=owners[0])
     bravo = network.start(B, *A.chain, owners=owners[1])
     network.join(alpha, bravo.at)
     return alpha, bravo
 
 
-def push_pull(network: Network, caller: Machine, to: Correspondent, *, is_brief: bool = False) -> list[int]:
+def push_pull(network: Network, caller: GossipNode, to: Correspondent, *, is_brief: bool = False) -> list[int]:
     """Carry out one regular push/pull, and return the sizes of all messages that it took."""
     network.sent.clear()
     caller.node._streams.start_push_pull(to, network.now, join=False, is_brief=is_brief)
@@ -51,7 +53,7 @@ def push_pull(network: Network, caller: Machine, to: Correspondent, *, is_brief:
     return [len(sent.plain) for sent in network.sent]
 
 
-def address(machine: Machine) -> Correspondent:
+def address(machine: GossipNode) -> Correspondent:
     return Correspondent(machine.at, machine.keys.gossip.public_key)
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, TODAY, Machine, Network, make_keys
+from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, TODAY, GossipNode, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.agent.mesh.ownership import MAX_PUSHED_APPROVALS
 from wesher.agent.swim.address_book import AddressBook
@@ -41,20 +41,20 @@ ALL = ("",)
 
 
 @pytest.fixture
-def alpha(network: Network) -> Machine:
+def alpha(network: Network) -> GossipNode:
     """A node that knows bravo, which doesn't run."""
     return network.introduce(network.start(A), B)
 
 
-def list_received(machine: Machine) -> list[object]:
+def list_received(machine: GossipNode) -> list[object]:
     return [one.statements for one in machine.events if isinstance(one, StatementsReceived)]
 
 
-def list_finished(machine: Machine) -> list[PushPullFinished]:
+def list_finished(machine: GossipNode) -> list[PushPullFinished]:
     return [one for one in machine.events if isinstance(one, PushPullFinished)]
 
 
-def count_requests(network: Network, machine: Machine) -> int:
+def count_requests(network: Network, machine: GossipNode) -> int:
     return sum(one.sender is machine and one.to is not None and not one.is_datagram for one in network.sent)
 
 

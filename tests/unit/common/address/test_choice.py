@@ -21,7 +21,7 @@ def member(text: str) -> Endpoint:
 A, B, C = member("192.0.2.21"), member("192.0.2.22"), member("198.51.100.3")
 
 
-class Machine:
+class FakeHost:
     """A host with its addresses, the best first, and with the source address for each member.
 
     A member has reached it at its announced address, unless a test says otherwise."""
@@ -59,7 +59,7 @@ class Machine:
 
 def test_an_address_at_which_members_reach_the_host_is_kept():
     """Packets may leave from a new address, but this is no reason for a change."""
-    host = Machine(A)
+    host = FakeHost(A)
     host.usable = [NEW, OLD]
     host.set_source(NEW, A)
     assert host.choose() is None
@@ -68,7 +68,7 @@ def test_an_address_at_which_members_reach_the_host_is_kept():
 
 def test_a_host_without_any_address_keeps_the_old_one():
     """It may come back, and then nothing has changed."""
-    host = Machine(A)
+    host = FakeHost(A)
     host.lose()
     assert host.choose() is None
 
@@ -76,7 +76,7 @@ def test_a_host_without_any_address_keeps_the_old_one():
 def test_the_new_address_is_the_one_that_leads_to_most_members():
     """Addresses with the IP version of the lost one have priority."""
     ipv6, ipv6_members = ip_address("fd00::9"), [member(f"fd00::{number}") for number in (1, 2, 3)]
-    host = Machine(A, B, C, *ipv6_members)
+    host = FakeHost(A, B, C, *ipv6_members)
     host.lose(OTHER, NEW, ipv6)
     host.set_source(NEW, A, B)
     host.set_source(OTHER, C)
@@ -88,7 +88,7 @@ def test_the_new_address_is_the_one_that_leads_to_most_members():
 
 def test_remembered_members_count_only_if_no_live_member_can_be_reached():
     """If no member can be reached, the best address of the host counts."""
-    host = Machine(A, remembered=[B, C])
+    host = FakeHost(A, remembered=[B, C])
     host.lose(OLD.__class__("192.0.2.14"), NEW, OTHER)
     host.set_source(NEW, A)
     host.set_source(OTHER, B, C)
@@ -101,7 +101,7 @@ def test_remembered_members_count_only_if_no_live_member_can_be_reached():
 
 def test_the_address_of_a_vpn_does_not_replace_a_lost_one():
     """A VPN for all traffic carries the packets to all members while the host has no better address."""
-    host = Machine(A)
+    host = FakeHost(A)
     host.lose(NEW, VPN)
     host.hidden = [VPN]
     host.set_source(VPN, A)
@@ -110,7 +110,7 @@ def test_the_address_of_a_vpn_does_not_replace_a_lost_one():
 
 def test_the_number_of_route_lookups_is_limited():
     """Each lookup needs a socket."""
-    host = Machine(*(member(f"10.0.{number}.1") for number in range(100)))
+    host = FakeHost(*(member(f"10.0.{number}.1") for number in range(100)))
     host.lose(NEW)
     host.choose()
     assert len(host.lookups) == MAX_ROUTE_LOOKUPS
@@ -124,7 +124,7 @@ IPV6, IPV4, NEXT, LOCAL6 = (ip_address(text) for text in ("2a01:4f8::10", "192.1
 
 def test_while_the_old_and_the_new_network_prefix_work_the_host_changes_its_address():
     """The old address is not usable any more, although members still reach the host there."""
-    host = Machine(member("2a01:4f8::1"), announced=IPV6)
+    host = FakeHost(member("2a01:4f8::1"), announced=IPV6)
     host.usable = [NEXT]
     host.set_source(NEXT, *host.live)
     assert host.choose() == NEXT
@@ -132,7 +132,7 @@ def test_while_the_old_and_the_new_network_prefix_work_the_host_changes_its_addr
 
 def test_a_private_address_replaces_a_public_one_only_when_that_is_gone():
     """Members in other networks do not reach the private one."""
-    host = Machine(member("2a01:4f8::1"), announced=IPV6)
+    host = FakeHost(member("2a01:4f8::1"), announced=IPV6)
     host.usable = [LOCAL6]
     host.set_source(LOCAL6, *host.live)
     assert host.choose() is None
@@ -143,9 +143,9 @@ def test_a_private_address_replaces_a_public_one_only_when_that_is_gone():
 # --- no member has reached the host at the announced address
 
 
-def make_unreached_host(*live: Endpoint) -> Machine:
+def make_unreached_host(*live: Endpoint) -> FakeHost:
     """Return a host with several addresses that has only guessed which one to announce."""
-    host = Machine(*live)
+    host = FakeHost(*live)
     host.usable = [OLD, NEW, FAR, VPN]
     host.hidden = [VPN]
     host.identity.is_reached = False
@@ -209,9 +209,9 @@ def test_behind_nat_a_vpn_that_starts_later_changes_nothing():
 # --- some members have no IPv6
 
 
-def make_ipv6_host(*live: str) -> Machine:
+def make_ipv6_host(*live: str) -> FakeHost:
     """Return a host that members reach by IPv6, and that also has an IPv4 address."""
-    host = Machine(*map(member, live), announced=IPV6)
+    host = FakeHost(*map(member, live), announced=IPV6)
     host.usable = [IPV4, IPV6]
     for endpoint in host.live:
         host.set_source(IPV4 if endpoint.ip.version == 4 else IPV6, endpoint)
