@@ -28,22 +28,22 @@ class AddressAnswer(NamedTuple):
 
 
 def choose_answer(
-    answers: Iterable[AddressAnswer], own: Address, is_of_this_host: Callable[[Address], bool]
+    answers: Iterable[AddressAnswer], own_ip: Address, is_of_this_host: Callable[[Address], bool]
 ) -> AddressAnswer:
-    """Return the answer that counts for a host with the address `own`."""
+    """Return the answer that counts for the host at `own_ip`, which is that of the farthest member."""
 
     def rank(answer: AddressAnswer) -> tuple[Distance, bool, bool]:
-        distance = measure_distance(answer.asked, own)
+        distance = measure_distance(answer.asked, own_ip)
         sees_translation = distance is Distance.ROUTED and not is_of_this_host(answer.report.source)
         return distance, sees_translation, answer.report.is_reached
 
     return max(answers, key=rank)
 
 
-def measure_distance(ip: Address, own: Address) -> Distance:
+def measure_distance(ip: Address, own_ip: Address) -> Distance:
     if is_private(ip):
-        return Distance.PRIVATE_LINK if is_same_link(ip, own) else Distance.ROUTED
-    return Distance.PUBLIC_LINK if is_same_link(ip, own) else Distance.INTERNET
+        return Distance.PRIVATE_LINK if is_same_link(ip, own_ip) else Distance.ROUTED
+    return Distance.PUBLIC_LINK if is_same_link(ip, own_ip) else Distance.INTERNET
 
 
 def is_private_path(asked: Address, report: AddressReport) -> bool:
@@ -52,6 +52,6 @@ def is_private_path(asked: Address, report: AddressReport) -> bool:
     return is_private(report.source) and not is_private(asked)
 
 
-def is_proxied(asked: Address, report: AddressReport, own: Address) -> bool:
-    """Return whether the member seems to have called back a proxy of its own, instead of the host at `own`."""
-    return is_private_path(asked, report) and report.source != own and not report.is_reached
+def is_proxied(asked: Address, report: AddressReport, own_ip: Address) -> bool:
+    """Return whether the member seems to have called back a proxy of its own, instead of the host at `own_ip`."""
+    return is_private_path(asked, report) and report.source != own_ip and not report.is_reached

@@ -44,29 +44,35 @@ def select_bind_address(
     host_addresses: Sequence[InterfaceAddress],
     default_route_sources: Collection[Address] = (),
 ) -> BindAddress:
-    """Choose the addresses to bind and to advertise. Raises NoAddress. `default_route_sources` are the source addresses
-    of the default routes, the most likely first."""
+    """Choose the addresses to bind and to advertise. Raises NoAddress if the host, or `bind_iface`, has no usable one.
+
+    `default_route_sources` are the source addresses of the default routes, the most likely first."""
     if bind_addr is not None and not bind_addr.is_unspecified:
         return BindAddress(bind_addr, bind_addr.packed, "from --bind-addr")
+
     wants_private = bind_addr is not None  # with a wildcard, the Go wesher advertises only private addresses
     usable = list_usable_addresses(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
-    if bind_iface is not None:
-        if not usable:
-            raise NoAddress(f"interface {bind_iface} does not exist or has no address; choose another --bind-iface")
-        return BindAddress(usable[0].address, usable[0].address.packed, f"the first address of {bind_iface}")
     if not usable:
+        if bind_iface is not None:
+            raise NoAddress(f"interface {bind_iface} does not exist or has no address; choose another --bind-iface")
         raise NoAddress(
             "this host has no address that other nodes could reach; connect it to a network, or set --bind-addr or "
             "--bind-iface"
         )
+
     best = usable[0].address
-    public = None if wants_private or is_private(best) else best
-    why = f"the best address is on {usable[0].interface}"
-    return BindAddress(bind_addr or IPv4Address(0), encode_address(best), why, public)
+    if bind_iface is not None:
+        return BindAddress(best, best.packed, f"the first address of {bind_iface}")
+    return BindAddress(
+        bind=bind_addr or IPv4Address(0),
+        advertised=encode_address(best),
+        why=f"the best address is on {usable[0].interface}",
+        public=None if wants_private or is_private(best) else best,
+    )
 
 
 def list_usable_addresses(
-    found: Sequence[InterfaceAddress],
+    host_addresses: Sequence[InterfaceAddress],
     default_route_sources: Collection[Address],
     bind_iface: str | None,
     *,
@@ -75,45 +81,64 @@ def list_usable_addresses(
     """Return the addresses at which other nodes can probably reach this host, best first, or those of `bind_iface`.
     Transient and link-local (169.254.0.0/16) addresses are only a last resort."""
     if bind_iface is not None:
-        own = [entry for entry in found if entry.interface == bind_iface]
-        usable = [entry for entry in own if entry.address.version == 4 or not entry.address.is_link_local]
-    else:
-        vpns = find_vpn_interfaces(found)
-        direct = [entry for entry in found if entry.interface not in vpns]
-        exits = (entry.interface for source in default_route_sources for entry in direct if entry.address == source)
-        default = next(exits, None)
-        usable = [entry for entry in found if _is_usable(entry, default)]
-        usable.sort(key=lambda entry: _rank(entry, default, default_route_sources, vpns, wants_private=wants_private))
-    weakness = [(entry.is_transient, entry.address.is_link_local) for entry in usable]
-    return [entry for entry, weak in zip(usable, weakness, strict=True) if weak == min(weakness)]
+        on_interface = [entry for entry in host_addresses if entry.interface == bind_iface]
+        usable = [entry for entry in on_interface if entry.address.version == 4 or not entry.address.is_link_local]
+        return _keep_least_flawed(usable)
+
+    vpns = find_vpn_interfaces(host_addresses)
+    default_iface = _find_default_interface(host_addresses, default_route_sources, vpns)
+    usable = [entry for entry in host_addresses if _is_usable(entry, default_iface)]
+    usable.sort(key=lambda entry: _rank(entry, default_iface, default_route_sources, vpns, wants_private=wants_private))
+    return _keep_least_flawed(usable)
 
 
-def find_vpn_interfaces(found: Sequence[InterfaceAddress]) -> set[str]:
+def _keep_least_flawed(entries: Sequence[InterfaceAddress]) -> list[InterfaceAddress]:
+    """Return the `entries` without transient addresses, and then without link-local ones, unless that leaves none."""
+
+    def get_flaws(entry: InterfaceAddress) -> tuple[bool, bool]:
+        return entry.is_transient, entry.address.is_link_local
+
+    least_flaws = min(map(get_flaws, entries), default=None)
+    return [entry for entry in entries if get_flaws(entry) == least_flaws]
+
+
+def _find_default_interface(
+    host_addresses: Sequence[InterfaceAddress], default_route_sources: Collection[Address], vpns: Collection[str]
+) -> str | None:
+    """Return the interface of the first default route that doesn't lead into a VPN, or None if there is none."""
+    for source in default_route_sources:
+        for entry in host_addresses:
+            if entry.address == source and entry.interface not in vpns:
+                return entry.interface
+    return None
+
+
+def find_vpn_interfaces(host_addresses: Sequence[InterfaceAddress]) -> set[str]:
     """Return the point-to-point interfaces that have a private address and no public IPv4 address. Many VPNs also
     assign a public IPv6 address, but accept no incoming connections on it."""
-    tunnels = [entry for entry in found if entry.kind is InterfaceKind.POINT_TO_POINT]
+    tunnels = [entry for entry in host_addresses if entry.kind is InterfaceKind.POINT_TO_POINT]
     public = {entry.interface for entry in tunnels if entry.address.version == 4 and not is_private(entry.address)}
     return {entry.interface for entry in tunnels if is_private(entry.address)} - public
 
 
-def _is_usable(entry: InterfaceAddress, default: str | None) -> bool:
-    is_for_guests = entry.kind is InterfaceKind.GUESTS and entry.interface != default
+def _is_usable(entry: InterfaceAddress, default_iface: str | None) -> bool:
+    is_for_guests = entry.kind is InterfaceKind.GUESTS and entry.interface != default_iface
     return entry.kind is not InterfaceKind.UNUSABLE and not is_for_guests and is_foreign_unicast(entry.address)
 
 
 def _rank(
     entry: InterfaceAddress,
-    default: str | None,
+    default_iface: str | None,
     default_route_sources: Collection[Address],
     vpns: Collection[str],
     *,
     wants_private: bool,
 ) -> tuple[int, ...]:
-    """Return the sort key of an address. The lowest is advertised."""
+    """Return the sort key of an address. The lowest is advertised, so each item is a drawback, the worst first."""
     return (
         wants_private and not is_private(entry.address),
         entry.interface in vpns,
-        entry.interface != default,
+        entry.interface != default_iface,
         entry.address.version,  # some nodes have no IPv6
         entry.address not in default_route_sources,
         entry.prefix == entry.address.max_prefixlen,  # may be a service address that moves between hosts

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from wesher.common.wire.endpoint import Endpoint, is_private, is_same_link
@@ -44,6 +44,13 @@ class CurrentAddress:
     former_ips: Collection[Address] = ()
 
 
+class _Route(NamedTuple):
+    """How this host sends to a member."""
+
+    source: Address
+    is_translated: bool  # it goes from a private address to a public one, so NAT hides the source from the member
+
+
 def choose_address(
     current: CurrentAddress, host: Host, live: Sequence[Endpoint], remembered: Sequence[Endpoint], *, is_held: bool
 ) -> Address | None:
@@ -51,35 +58,79 @@ def choose_address(
 
     `is_held` says whether the host still has that address. `live` holds the endpoints of live members, or at startup
     those of --join, and `remembered` those from the state file."""
-    advertised = current.ip
-    if advertised not in host.usable:
-        best = find_best_source((live, remembered), host.find_source, host.direct, version=advertised.version)
-        found = best or next(iter(host.direct), None)
-        # While a public address works, a private one cannot replace it, as distant members couldn't reach it.
-        return None if found and is_held and is_private(found) and not is_private(advertised) else found
+    if current.ip not in host.usable:
+        return _replace_unusable(current.ip, host, live, remembered, is_held=is_held)
+
     untried = [address for address in host.direct if address not in current.former_ips]
-    if (ipv4 := _find_ipv4(advertised, host, live, untried)) is not None or current.is_reached:
+    ipv4 = _find_ipv4(current.ip, host, live, untried)
+    if ipv4 is not None:
         return ipv4
+    if current.is_reached:
+        return None
+    return _replace_unreached(current, host, live, remembered, untried)
+
+
+def _replace_unusable(
+    advertised: Address, host: Host, live: Sequence[Endpoint], remembered: Sequence[Endpoint], *, is_held: bool
+) -> Address | None:
+    """Return the replacement for an address that is no longer usable: the source address of packets to the members, or
+    else this host's best address. Return None if there is no suitable one."""
+    replacement = find_best_source((live, remembered), host.find_source, host.direct, version=advertised.version)
+    if replacement is None:
+        if not host.direct:
+            return None
+        replacement = host.direct[0]
+
+    # While a public address works, a private one cannot replace it, as distant members couldn't reach it.
+    if is_held and is_private(replacement) and not is_private(advertised):
+        return None
+    return replacement
+
+
+def _replace_unreached(
+    current: CurrentAddress,
+    host: Host,
+    live: Sequence[Endpoint],
+    remembered: Sequence[Endpoint],
+    untried: Sequence[Address],
+) -> Address | None:
+    """Return the replacement for an address at which no member has reached this host, or None to keep it.
+
+    The candidates are another address at which members have reached it, and the source address of packets to them."""
+    advertised = current.ip
+    live_sources = [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]
     source = None
-    if advertised not in [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]:
+    if advertised not in live_sources:
         source = find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
+
     reached = current.other_reached_ip
-    # On one link, the kernel's choice is better: the other address may be temporary, or belong to a service.
-    if reached and reached in host.usable and not is_same_link(reached, source or advertised):
-        return reached
+    if reached is not None:
+        # On one link, the kernel's choice is better: the other address may be temporary, or belong to a service.
+        kernel_choice = source or advertised
+        if reached in host.usable and not is_same_link(reached, kernel_choice):
+            return reached
+        return source
+
     # Some members have no IPv6, so an IPv4 address stays until a member has reached this host only by IPv6.
-    if reached is None and source and advertised.version < source.version:
-        return None if any(is_same_link(source, member.ip) for member in live) else source
+    if source is not None and advertised.version == 4 and source.version == 6:
+        has_member_on_link = any(is_same_link(source, member.ip) for member in live)
+        if has_member_on_link:
+            return None
     return source
 
 
 def _find_ipv4(advertised: Address, host: Host, live: Sequence[Endpoint], untried: Sequence[Address]) -> Address | None:
     """Return an IPv4 address to replace an advertised IPv6 one, if some member advertises IPv4. Every member must be on
     the link of one of the two addresses, so that all of them can reach the new one."""
-    ipv4_members = [member for member in live if member.ip.version == 4 and advertised.version == 6]
+    if advertised.version != 6:
+        return None
+    ipv4_members = [member for member in live if member.ip.version == 4]
     source = find_best_source((ipv4_members,), host.find_source, untried, version=4)
-    is_near = source is not None and all(is_same_link(at.ip, source) or is_same_link(at.ip, advertised) for at in live)
-    return source if is_near else None
+    if source is None:
+        return None
+
+    is_everyone_near = all(is_same_link(member.ip, source) or is_same_link(member.ip, advertised) for member in live)
+    return source if is_everyone_near else None
 
 
 def find_best_source(
@@ -92,12 +143,23 @@ def find_best_source(
     """Return the candidate that is the source address towards the most members, in the first of `groups` that has any.
     The given IP `version` is preferred, unless NAT would hide that address from the member."""
     for group in groups:
-        found: Counter[tuple[bool, bool, Address]] = Counter()
-        for member in islice(group, MAX_ROUTE_LOOKUPS):
-            address = find_source(member.ip)
-            if address is not None and address in candidates:
-                is_hidden = is_private(address) and not is_private(member.ip)
-                found[not is_hidden, address.version == version, address] += 1
-        if found:
-            return max(found, key=lambda source: (*source[:2], found[source]))[2]
+        counts = _count_routes(group, find_source, candidates)
+        if counts:
+            best = max(
+                counts, key=lambda route: (not route.is_translated, route.source.version == version, counts[route])
+            )
+            return best.source
     return None
+
+
+def _count_routes(
+    members: Iterable[Endpoint], find_source: Callable[[Address], Address | None], candidates: Collection[Address]
+) -> Counter[_Route]:
+    """Return how many of the `members` each route leads to. Only routes from one of the `candidates` are counted."""
+    counts: Counter[_Route] = Counter()
+    for member in islice(members, MAX_ROUTE_LOOKUPS):
+        source = find_source(member.ip)
+        if source is not None and source in candidates:
+            route = _Route(source, is_translated=is_private(source) and not is_private(member.ip))
+            counts[route] += 1
+    return counts

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from ipaddress import ip_address
 
 from privhelper.addressing import Address
 from wesher.common.address.bind import encode_address, find_vpn_interfaces, list_usable_addresses
 from wesher.common.address.choice import CurrentAddress, Host, choose_address
 from wesher.common.config.agent import AgentConfig
-from wesher.common.host.addresses import InterfaceReader, find_default_route_sources, find_source_address
+from wesher.common.host.addresses import (
+    InterfaceAddress,
+    InterfaceReader,
+    find_default_route_sources,
+    find_source_address,
+)
 from wesher.common.state.saved_state import SavedNode, SavedState
 from wesher.common.wire.endpoint import Endpoint, is_private, make_endpoint
 
@@ -25,10 +30,12 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
         return config.advertised_addr, "the Go wesher advertised this address"
     if saved.local_node is None or not saved.local_node.gossip_addr:
         return None
-    last = encode_address(ip_address(saved.local_node.gossip_addr))
-    current = CurrentAddress(make_endpoint(last, 0).ip, is_reached=True)
-    is_replaced = find_better_address(config, interfaces, current, (), ()) is not None
-    return None if is_replaced else (last, "the other nodes know this address")
+
+    last_address = encode_address(ip_address(saved.local_node.gossip_addr))
+    current = CurrentAddress(make_endpoint(last_address, 0).ip, is_reached=True)
+    if find_better_address(config, interfaces, current, live=(), remembered=()) is not None:
+        return None
+    return last_address, "the other nodes know this address"
 
 
 def choose_advertised_address(
@@ -39,15 +46,17 @@ def choose_advertised_address(
 
     A node whose address was translated stays with that IP version. It still answers at its public address, so the
     members would refuse another one."""
-    guess, nodes = CurrentAddress(make_endpoint(config.advertised_addr, 0).ip), saved.nodes
+    guess = CurrentAddress(make_endpoint(config.advertised_addr, 0).ip)
+    nodes = saved.nodes
     if saved.local_node is not None and saved.local_node.translated_addr:
         version = ip_address(saved.local_node.translated_addr).version
         contacts = [contact for contact in contacts if contact.ip.version == version]
         nodes = tuple(node for node in nodes if ip_address(node.gossip_addr).version == version)
-    found = find_better_address(config, interfaces, guess, contacts, nodes)
-    if found is None:
+
+    better = find_better_address(config, interfaces, guess, contacts, nodes)
+    if better is None:
         return config.advertised_addr, ""
-    return encode_address(found), "the route to the other nodes uses it"
+    return encode_address(better), "the route to the other nodes uses it"
 
 
 def find_better_address(
@@ -60,18 +69,33 @@ def find_better_address(
     """Return the address to advertise instead of the `current` one, or None if that should stay or there is no other.
     `live` holds the endpoints of live members, or at startup those of --join."""
     advertised = current.ip
-    found, default_sources = interfaces.read(), find_default_route_sources()
-    is_held = advertised in [entry.address for entry in found]
-    entries = list_usable_addresses(
-        found, default_sources, config.bind_iface or None, wants_private=is_private(advertised)
+    host_addresses = interfaces.read()
+    default_sources = find_default_route_sources()
+    usable = list_usable_addresses(
+        host_addresses, default_sources, config.bind_iface or None, wants_private=is_private(advertised)
     )
+
     if config.bind_iface:  # rebinding takes a restart, so a brief loss of IPv4 doesn't justify switching to IPv6
-        entries = [entry for entry in entries if entry.address.version == advertised.version]
-        if advertised in [entry.address for entry in entries]:
+        usable = [entry for entry in usable if entry.address.version == advertised.version]
+        if any(entry.address == advertised for entry in usable):
             return None
-    usable, vpns = [entry.address for entry in entries], find_vpn_interfaces(found)
-    direct = [entry.address for entry in entries if entry.interface not in vpns or entry.address not in default_sources]
-    host = Host(usable, direct or usable, find_source_address)
-    others = [make_endpoint(ip_address(node.gossip_addr).packed, 0) for node in remembered]
-    better = choose_address(current, host, live, others, is_held=is_held)
+
+    host = _describe_host(usable, find_vpn_interfaces(host_addresses), default_sources)
+    remembered_endpoints = [make_endpoint(ip_address(node.gossip_addr).packed, 0) for node in remembered]
+    is_held = any(entry.address == advertised for entry in host_addresses)
+    better = choose_address(current, host, live, remembered_endpoints, is_held=is_held)
     return None if better == advertised else better
+
+
+def _describe_host(
+    entries: Sequence[InterfaceAddress], vpns: Collection[str], default_sources: Collection[Address]
+) -> Host:
+    """Return what the rules need to know about a host whose usable addresses are `entries`."""
+    usable = []
+    direct = []
+    for entry in entries:
+        usable.append(entry.address)
+        is_full_tunnel_vpn = entry.interface in vpns and entry.address in default_sources
+        if not is_full_tunnel_vpn:
+            direct.append(entry.address)
+    return Host(usable, direct or usable, find_source_address)
