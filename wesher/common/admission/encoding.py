@@ -26,7 +26,7 @@ def make_unsigned_revocation(public_key: str) -> bytes:
 
 
 def parse_public_key(text: str) -> bytes:
-    """Decode a public key from canonical base64. Raises ValueError."""
+    """Decode a public key. Raises ValueError unless `text` is the canonical base64 of 32 bytes."""
     key = base64.b64decode(text, validate=True)
     if len(key) != _PUBLIC_KEY_BYTES or encode_key(key) != text:
         raise ValueError(f"'{text}' is not a valid key")
@@ -34,7 +34,8 @@ def parse_public_key(text: str) -> bytes:
 
 
 def parse_node_keys(text: str) -> tuple[bytes, bytes]:
-    """Return the WireGuard key and the gossip key in the KEY of `wesher-owner approve`. Raises ValueError."""
+    """Return the WireGuard key and the gossip key in the KEY of `wesher-owner approve`. Raises ValueError unless
+    `text` is two public keys in a row."""
     try:
         return parse_public_key(text[:_PUBLIC_KEY_CHARS]), parse_public_key(text[_PUBLIC_KEY_CHARS:])
     except ValueError:
@@ -44,11 +45,17 @@ def parse_node_keys(text: str) -> tuple[bytes, bytes]:
 
 
 def parse_signature(armoured: str) -> bytes:
-    """Return the raw signature at the end of what `ssh-keygen -Y sign` has written. Raises ValueError."""
-    return base64.b64decode("".join(armoured.splitlines()[1:-1]), validate=True)[-SIGNATURE_SIZE:]
+    """Return the raw signature at the end of what `ssh-keygen -Y sign` has written. Raises ValueError if that is not
+    valid base64."""
+    lines = armoured.splitlines()[1:-1]  # without the BEGIN and END lines
+    blob = base64.b64decode("".join(lines), validate=True)
+    return blob[-SIGNATURE_SIZE:]
 
 
 def find_failure_reason(stderr: str) -> str:
     """Return the line in which ssh-keygen says why it has failed."""
-    lines = [line.removeprefix("Enter passphrase: ") for line in stderr.splitlines()]
-    return replace_unprintable(next((line for line in lines if not _NOISE.fullmatch(line)), "no reason given"))
+    for line in stderr.splitlines():
+        message = line.removeprefix("Enter passphrase: ")
+        if not _NOISE.fullmatch(message):
+            return replace_unprintable(message)
+    return "no reason given"

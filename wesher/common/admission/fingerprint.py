@@ -25,8 +25,9 @@ _ADDRESS_DIGITS: Final = 4
 
 def make_fingerprint(name: str, public_key: bytes, gossip_key: bytes, address: Address) -> str:
     statement = certificate_statement(name, public_key, gossip_key, address)
-    of_keys = sha256(statement.removesuffix(address.packed)).hexdigest()[:_KEY_DIGITS]
-    return _group(of_keys + sha256(statement).hexdigest()[:_ADDRESS_DIGITS])
+    key_digits = sha256(statement.removesuffix(address.packed)).hexdigest()[:_KEY_DIGITS]
+    address_digits = sha256(statement).hexdigest()[:_ADDRESS_DIGITS]
+    return _group(key_digits + address_digits)
 
 
 def read_fingerprint(text: str) -> str | None:
@@ -34,7 +35,9 @@ def read_fingerprint(text: str) -> str | None:
     because people read these out and retype them."""
     digits = text.replace("-", "").lower()
     is_complete = len(digits) in (_KEY_DIGITS, _KEY_DIGITS + _ADDRESS_DIGITS)
-    return _group(digits) if is_complete and re.fullmatch("[0-9a-f]+", digits) else None
+    if not is_complete or not re.fullmatch("[0-9a-f]+", digits):
+        return None
+    return _group(digits)
 
 
 def matches_fingerprint(fingerprint: str, name: str, public_key: bytes, gossip_key: bytes, address: Address) -> bool:
@@ -52,9 +55,10 @@ def matches_fingerprint(fingerprint: str, name: str, public_key: bytes, gossip_k
 
 
 def drop_address(fingerprint: str) -> str:
-    """Return the groups that hold for any address."""
+    """Return the fingerprint without its sixth group, which is the only one that depends on the address."""
     return _group(fingerprint.replace("-", "")[:_KEY_DIGITS])
 
 
 def _group(digits: str) -> str:
+    """Return the digits in groups of four, joined by dashes."""
     return "-".join(re.findall("....", digits))

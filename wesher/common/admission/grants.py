@@ -46,6 +46,7 @@ class Grant:
 
     @classmethod
     def make_unsigned(cls, prefix: str, addresses: Network, expires_at: int) -> Grant:
+        """Return a grant with a new random key, and zeros in place of the owner's signature."""
         return cls(prefix, addresses, secrets.token_bytes(SEED_SIZE), bytes(SIGNATURE_SIZE), expires_at)
 
     @property
@@ -60,6 +61,7 @@ class Grant:
 
     @property
     def revocation(self) -> bytes:
+        """The statement that an owner has to sign to revoke this token."""
         return revocation_statement(self.public_key)
 
     def sign(self, net: Network, statement: bytes) -> SignedStatement:
@@ -69,7 +71,7 @@ class Grant:
 
 
 def parse_pattern(text: str) -> str:
-    """Return the prefix in a pattern such as `web-*`. Raises ValueError."""
+    """Return the prefix in a pattern such as `web-*`. Raises ValueError if `text` has any other form."""
     if not parse_name_pattern(text).endswith("*") or not _PREFIX.fullmatch(text[:-1]):
         raise ValueError(f"{text!r} is not the start of a host name followed by *; write it like 'web-*', in quotes")
     return text[:-1]
@@ -78,12 +80,16 @@ def parse_pattern(text: str) -> str:
 def covers(prefix: str, name: str) -> bool:
     """Return whether a token for `prefix` could take `name`. The hosts file ignores case, so this does too. It also
     lists `db1` as `db1.SUFFIX`, and any node may have any suffix, now or later."""
-    prefix, name = prefix.lower(), name.lower()
-    return name.startswith(prefix) or prefix.partition(".")[0] == name
+    prefix = prefix.lower()
+    name = name.lower()
+    first_label, _, _ = prefix.partition(".")
+    return name.startswith(prefix) or name == first_label
 
 
 def parse_expiry(text: str) -> int:
-    """Return the time that lies a duration such as 90d ahead. Raises ValueError, or CommandError without a clock."""
+    """Return the time that lies a duration such as 90d ahead, in seconds since 2020.
+
+    Raises ValueError if the duration is invalid or out of range, and CommandError if this host's clock is not set."""
     duration_s = int(parse_seconds(text))
     if not text[-1].isalpha():  # `--expires 90` hardly means seconds
         raise ValueError(f"'{text}' has no unit; add s, m, h or d, as in 90d")

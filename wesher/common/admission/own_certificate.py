@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from privhelper.addressing import Network
 from privhelper.owner import is_certified, is_signed
@@ -22,8 +22,9 @@ def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> boo
     """Return whether a token that isn't revoked has signed one of a state file's statements. It has then admitted this
     node, because those of other nodes are never saved."""
     statements = Statements(saved)
-    keys = tuple(token.public_key for token in statements.tokens)
-    return any(is_signed(keys, net, one.chain[0].statement, one.chain[0].signature) for one in statements.certificates)
+    token_keys = tuple(token.public_key for token in statements.tokens)
+    certificates = [certificate.chain[0] for certificate in statements.certificates]
+    return any(is_signed(token_keys, net, signed.statement, signed.signature) for signed in certificates)
 
 
 def find_approved_name(
@@ -35,14 +36,32 @@ def find_approved_name(
 ) -> str:
     """Return the name for which an owner, or else a token, has signed this WireGuard key, or "". The `saved` statements
     come from the agent, so their signatures are checked. With `token_names`, a token only counts for one of those."""
-    decoded = {signed: read_statement(signed) for signed in saved}
-    own = [one for one in decoded.values() if isinstance(one, Certificate) and one.public_key == public_key]
-    tokens = [signed for signed, one in decoded.items() if isinstance(one, Token)]
-    chains = (
-        read_chain((*one.chain, token))
-        for one in own
-        if token_names is None or one.name in token_names
-        for token in tokens
-    )
-    offered = itertools.islice(filter(None, itertools.chain(own, chains)), MAX_WRONG_SIGNATURES)
-    return next((one.name for one in offered if is_certified(owners, net, one.as_peer())), "")
+    candidates = _list_candidates(saved, public_key, token_names)
+    for certificate in itertools.islice(candidates, MAX_WRONG_SIGNATURES):
+        if is_certified(owners, net, certificate.as_peer()):
+            return certificate.name
+    return ""
+
+
+def _list_candidates(
+    saved: Sequence[SignedStatement], public_key: bytes, token_names: Container[str] | None
+) -> Iterator[Certificate]:
+    """Yield the saved certificates for `public_key`, without checking any signature. They first come alone, as if an
+    owner had signed them, and then once with each saved token that covers them."""
+    certificates = []
+    tokens = []
+    for signed in dict.fromkeys(saved):  # without duplicates
+        statement = read_statement(signed)
+        if isinstance(statement, Certificate) and statement.public_key == public_key:
+            certificates.append(statement)
+        elif isinstance(statement, Token):
+            tokens.append(signed)
+
+    yield from certificates
+
+    for certificate in certificates:
+        if token_names is None or certificate.name in token_names:
+            for token in tokens:
+                with_token = read_chain((*certificate.chain, token))
+                if with_token is not None:
+                    yield with_token

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Final
@@ -62,7 +62,7 @@ class Token:
     expires_at: int = 0
 
     def has_prefix(self, prefix: str) -> bool:
-        """Case is ignored, as it is in the hosts file."""
+        """Return whether this token is for `prefix`. Case is ignored, as it is in the hosts file."""
         return self.prefix.lower() == prefix.lower()
 
     def covers(self, certificate: Certificate) -> bool:
@@ -82,7 +82,7 @@ class Certificate:
 
     @property
     def claims(self) -> tuple[object, ...]:
-        """What no other node may have."""
+        """The name in lower case, the public key and the address. No other node may have any of these."""
         return self.name.lower(), self.public_key, self.address
 
     @property
@@ -95,9 +95,11 @@ class Certificate:
         signature = self.chain[0].signature
         if self.token is None:
             return self.gossip_key + signature
+
         token = self.token
+        owner_signature = self.chain[1].signature
         scope = len(token.prefix), token.addresses.prefixlen, token.expires_at
-        proof = PROOF.pack(self.gossip_key, signature, token.public_key, self.chain[1].signature, *scope)
+        proof = PROOF.pack(self.gossip_key, signature, token.public_key, owner_signature, *scope)
         return proof if token.expires_at else proof[:-EXPIRY_SIZE]
 
     @property
@@ -116,20 +118,31 @@ def is_valid_peer_name(name: str) -> bool:
 
 def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token | None:
     """Decode a statement without checking its signature. Return None if it is invalid or of an unknown kind."""
-    kind, body = signed.statement[:1], signed.statement[1:]
+    kind = signed.statement[:1]
+    body = signed.statement[1:]
     if kind == REVOCATION and len(body) == _KEY_BYTES:
         return Revocation(body)
-    if not body or not is_valid_peer_name(name := body[1 : 1 + body[0]].decode("latin-1")):
+    if not body:
         return None
-    rest = body[1 + body[0] :]
-    public_key, rest = rest[:_KEY_BYTES], rest[_KEY_BYTES:]
+
+    # Certificates and tokens start alike: the length of a name (or a token's prefix), that name, and a public key.
+    name_end = 1 + body[0]
+    key_end = name_end + _KEY_BYTES
+    name = body[1:name_end].decode("latin-1")
+    public_key = body[name_end:key_end]
+    tail = body[key_end:]
+    if not is_valid_peer_name(name):
+        return None
+
     with suppress(ValueError):  # not an address, or not the first of a network
-        if kind == TOKEN and rest:
-            return Token(public_key, name, ip_network((rest[1:], rest[0])))
-        if kind == EXPIRING_TOKEN and len(rest) > EXPIRY_SIZE and (expires_at := int.from_bytes(rest[-EXPIRY_SIZE:])):
-            return Token(public_key, name, ip_network((rest[1:-EXPIRY_SIZE], rest[0])), expires_at)
-        if kind == CERTIFICATE:
-            return Certificate((signed,), name, public_key, rest[:_KEY_BYTES], ip_address(rest[_KEY_BYTES:]))
+        if kind == TOKEN and tail:  # the tail is: prefix length | network address
+            return Token(public_key, name, ip_network((tail[1:], tail[0])))
+        if kind == EXPIRING_TOKEN and len(tail) > EXPIRY_SIZE:  # prefix length | network address | expiry
+            expires_at = int.from_bytes(tail[-EXPIRY_SIZE:])
+            if expires_at:
+                return Token(public_key, name, ip_network((tail[1:-EXPIRY_SIZE], tail[0])), expires_at)
+        if kind == CERTIFICATE:  # gossip key | overlay address
+            return Certificate((signed,), name, public_key, tail[:_KEY_BYTES], ip_address(tail[_KEY_BYTES:]))
     return None
 
 
@@ -141,40 +154,45 @@ def read_chain(chain: Chain) -> Certificate | None:
 @cache_per_node  # every envelope has one
 def _read_chain(chain: Chain) -> Certificate | None:
     match [read_statement(signed) for signed in chain]:
-        case [Certificate() as one]:
-            return one
-        case [Certificate() as one, Token() as token] if token.covers(one):
-            return Certificate(chain, one.name, one.public_key, one.gossip_key, one.address, token)
+        case [Certificate() as certificate]:
+            return certificate
+        case [Certificate() as certificate, Token() as token] if token.covers(certificate):
+            return replace(certificate, chain=chain, token=token)
     return None
 
 
 @cache_per_node  # every packet to a member needs it
 def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
     """Return the certificate in the metadata of the node `name`, if it has one, without checking any signature."""
-    found = decode_or_none(meta)
-    if found is None or found.certificate is None or not found.is_signed or not is_valid_peer_name(name):
+    node = decode_or_none(meta)
+    if node is None or node.certificate is None or not node.is_signed or not is_valid_peer_name(name):
         return None
-    proof = Proof.unpack(found.certificate)
-    statement = certificate_statement(name, found.public_key, proof.gossip_key, found.overlay_addr)
-    chain: Chain = (SignedStatement(statement, proof.signature),)
-    if proof.prefix_length:
-        scope = read_token_scope(proof, name, found.overlay_addr)
+
+    # The metadata leaves out the signed statements, so they are rebuilt from its fields.
+    proof = Proof.unpack(node.certificate)
+    certificate = certificate_statement(name, node.public_key, proof.gossip_key, node.overlay_addr)
+    chain: Chain = (SignedStatement(certificate, proof.signature),)
+
+    if proof.prefix_length:  # a token has signed the certificate
+        scope = read_token_scope(proof, name, node.overlay_addr)
         if scope is None:
             return None
-        chain += (SignedStatement(token_statement(proof.token_key, *scope, proof.expires_at), proof.token_signature),)
+        prefix, addresses = scope
+        token = token_statement(proof.token_key, prefix, addresses, proof.expires_at)
+        chain += (SignedStatement(token, proof.token_signature),)
     return read_chain(chain)
 
 
 def find_overlapping_tokens(tokens: Iterable[Token]) -> tuple[Token, Token] | None:
     """Return two tokens for different prefixes whose ranges overlap, if there are any."""
     # Ranges either nest or are disjoint, and in this order, each follows the widest one that contains it.
-    ordered = sorted(tokens, key=lambda one: (one.addresses.version, one.addresses))
+    ordered = sorted(tokens, key=lambda token: (token.addresses.version, token.addresses))
     widest = None
-    for one in ordered:
-        if widest is None or not widest.addresses.overlaps(one.addresses):
-            widest = one
-        elif not widest.has_prefix(one.prefix):
-            return widest, one
+    for token in ordered:
+        if widest is None or not widest.addresses.overlaps(token.addresses):
+            widest = token
+        elif not widest.has_prefix(token.prefix):
+            return widest, token
     return None
 
 
@@ -203,11 +221,11 @@ class Statements:
 
     @property
     def certificates(self) -> list[Certificate]:
-        return [one for one in self.approvals.values() if isinstance(one, Certificate)]
+        return [approval for approval in self.approvals.values() if isinstance(approval, Certificate)]
 
     @property
     def tokens(self) -> list[Token]:
-        return [one for one in self.approvals.values() if isinstance(one, Token)]
+        return [approval for approval in self.approvals.values() if isinstance(approval, Token)]
 
     @property
     def digest(self) -> bytes:
@@ -221,20 +239,31 @@ class Statements:
     def claims(self) -> frozenset[object]:
         """The `claims` of all certificates."""
         if self._claims is None:
-            self._claims = frozenset(claim for one in self.certificates for claim in one.claims)
+            claims: set[object] = set()
+            for certificate in self.certificates:
+                claims.update(certificate.claims)
+            self._claims = frozenset(claims)
         return self._claims
 
     def add(self, signed: SignedStatement) -> bool:
-        """Add a statement, and return whether that changed the set."""
-        match None if signed in self else read_statement(signed):
+        """Add a statement, and return whether that changed the set. A revocation removes the approvals of its key."""
+        if signed in self:
+            return False
+
+        match read_statement(signed):
             case Revocation(key) as revocation:
                 self.revocations[signed] = revocation
                 self.revoked.setdefault(key, signed)
-                for ended in [other for other, one in self.approvals.items() if one.public_key == key]:
-                    del self.approvals[ended]
+                self._remove_approvals(key)
             case Certificate() | Token() as approval if approval.public_key not in self.revoked:
                 self.approvals[signed] = approval
             case _:
                 return False
-        self._digest = self._claims = None
+
+        self._digest = self._claims = None  # both are cached
         return True
+
+    def _remove_approvals(self, public_key: bytes) -> None:
+        statements = [signed for signed, approval in self.approvals.items() if approval.public_key == public_key]
+        for signed in statements:
+            del self.approvals[signed]

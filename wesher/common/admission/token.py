@@ -79,21 +79,48 @@ class Invitation:
 
 
 def encode_token(invitation: Invitation) -> str:
-    contacts = [[name, address, port] if port else [name, address] for name, address, port in invitation.contacts]
-    shared = [
+    content: bytes = msgpack.packb(_list_fields(invitation))
+    text = base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii")
+    return _PREFIX + text.rstrip("=")
+
+
+def _list_fields(invitation: Invitation) -> list[object]:
+    """Return the items of a token's array, as the module's docstring describes them."""
+    grant = invitation.grant
+    prefix = ""
+    seed = signature = b""
+    if grant is not None:
+        prefix = grant.prefix
+        seed = grant.seed
+        signature = grant.signature
+
+    fields: list[object] = [
+        VERSION,
+        prefix,
+        seed,
+        invitation.cluster_key,
+        signature,
+        list(invitation.owners),
+        [_list_contact_fields(*contact) for contact in invitation.contacts],
         invitation.overlay_net,
         invitation.cluster_port,
         invitation.wireguard_port,
         invitation.hosts_suffix,
     ]
-    grant = invitation.grant
-    prefix, seed, signature = ("", b"", b"") if grant is None else (grant.prefix, grant.seed, grant.signature)
-    keys = [prefix, seed, invitation.cluster_key, signature, list(invitation.owners)]
-    ranges = [] if grant is None else [str(grant.addresses), *([grant.expires_at] if grant.expires_at else [])]
-    names = [invitation.node_name] if invitation.node_name else []
-    flags = [True] if invitation.needs_rules else []
-    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges, *names, *flags])
-    return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
+
+    if grant is not None:
+        fields.append(str(grant.addresses))
+        if grant.expires_at:
+            fields.append(grant.expires_at)
+    if invitation.node_name:
+        fields.append(invitation.node_name)
+    if invitation.needs_rules:
+        fields.append(True)
+    return fields
+
+
+def _list_contact_fields(name: str, address: str, port: int) -> list[str | int]:
+    return [name, address, port] if port else [name, address]
 
 
 def is_token(text: str) -> bool:
@@ -108,12 +135,13 @@ def decode_token(text: str) -> Invitation:
     colours, and an em dash in place of two hyphens.
     """
     characters = _NOISE.sub("", text.replace("\N{EM DASH}", "--"))
-    prefixes = re.findall(r"wesher[0-9]+_", characters)
-    for rest in characters.split(_PREFIX)[1:]:
+    for after_prefix in characters.split(_PREFIX)[1:]:
         try:
-            return _parse_invitation(_unpack(rest))
+            return _parse_invitation(_unpack(after_prefix))
         except (TypeError, ValueError, RecursionError, msgpack.UnpackException):
             continue
+
+    prefixes = re.findall(r"wesher[0-9]+_", characters)
     if _PREFIX in prefixes:
         raise ValueError("the token is incomplete; copy the line again, from wesher1_ to its end")
     if prefixes:
@@ -122,11 +150,14 @@ def decode_token(text: str) -> Invitation:
 
 
 def _unpack(characters: str) -> Any:
-    """Return the fields of the token at the start of `characters`, having verified its checksum."""
+    """Return the fields of the token at the start of `characters`. Raises ValueError if its checksum is wrong."""
+    # Only msgpack can tell where the token ends, so the text is cut or filled to a length that needs no padding.
     data = base64.urlsafe_b64decode(characters[:_MAX_CHARS].ljust(_MAX_CHARS, "A"))
     unpacker = msgpack.Unpacker(strict_map_key=True, max_buffer_size=len(data))
     unpacker.feed(data)
-    fields, end = unpacker.unpack(), unpacker.tell()
+    fields = unpacker.unpack()
+
+    end = unpacker.tell()
     if _checksum(data[:end]) != data[end : end + _CHECKSUM_BYTES]:
         raise ValueError
     return fields
@@ -137,25 +168,29 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _parse_invitation(fields: Any) -> Invitation:
-    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *rest = fields
+    """Return the invitation in a token's array. Raises ValueError or TypeError if an item is missing or invalid."""
+    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *optional = fields
     if not contacts:
         raise ValueError
-    if needs_rules := fields[-1] is True:
-        rest = rest[:-1]
 
+    needs_rules = fields[-1] is True
+    if needs_rules:
+        optional = optional[:-1]
+
+    # The optional items that remain are a grant's range and expiry, or else the new node's name.
     grant = None
     node_name = ""
     if prefix:
-        addresses, *expiry = rest
+        addresses, *expiry = optional
         grant = Grant(
-            parse_pattern(prefix + "*"),
-            _parse_text(addresses, parse_address_range),
-            _parse_bytes(seed, SEED_SIZE),
-            _parse_bytes(signature, SIGNATURE_SIZE),
-            _parse_expiry(*expiry),
+            prefix=parse_pattern(prefix + "*"),
+            addresses=_parse_text(addresses, parse_address_range),
+            seed=_parse_bytes(seed, SEED_SIZE),
+            signature=_parse_bytes(signature, SIGNATURE_SIZE),
+            expires_at=_parse_expiry(*expiry),
         )
-    elif rest:
-        (name,) = rest
+    elif optional:
+        (name,) = optional
         node_name = _parse_text(name, _parse_invited_name)
 
     return Invitation(
@@ -178,7 +213,8 @@ def _parse_contact(name: Any, address: object, port: object = None) -> TokenCont
 
 
 def _parse_invited_name(text: str) -> str:
-    """Accept only what means nothing to a shell, which may read the file that `wesher join` writes."""
+    """Return the new node's name. Raises ValueError if it has a character that could mean something to a shell, which
+    may read the file that `wesher join` writes."""
     if not re.fullmatch(r"\w[\w.-]*", text, re.ASCII):
         raise ValueError
     return parse_node_name(text)
