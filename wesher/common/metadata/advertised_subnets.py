@@ -16,7 +16,8 @@ MAX_ADVERTISED_SUBNETS: Final = 8
 
 
 class AdvertisedSubnet(NamedTuple):
-    """`is_silent`: the health check is failing, or the gateway does not forward to this subnet."""
+    """A subnet that a gateway advertises. It `is_silent` if the health check is failing, or if the gateway does not
+    forward to it."""
 
     network: Network
     is_silent: bool = False
@@ -24,8 +25,8 @@ class AdvertisedSubnet(NamedTuple):
 
 def encode_subnets(subnets: Sequence[AdvertisedSubnet]) -> bytes:
     """Return the field's content for 1 to MAX_ADVERTISED_SUBNETS subnets."""
-    silent = sum(one.is_silent << number for number, one in enumerate(subnets))
-    return bytes([silent]) + b"".join(_encode_network(one.network) for one in subnets)
+    silent_bits = sum(1 << index for index, subnet in enumerate(subnets) if subnet.is_silent)
+    return bytes([silent_bits]) + b"".join(_encode_network(subnet.network) for subnet in subnets)
 
 
 def _encode_network(network: Network) -> bytes:
@@ -33,23 +34,28 @@ def _encode_network(network: Network) -> bytes:
 
 
 def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
-    """Parse the field's content. `version` is the overlay's IP version."""
-    rest = data[1:]
-    found: list[AdvertisedSubnet] = []
-    while rest and len(found) < MAX_ADVERTISED_SUBNETS:
-        length = rest[0]
-        size = (length + 7) // 8
-        packed = rest[1 : 1 + size]
-        network = _decode_network(packed, length, version) if len(packed) == size else None
+    """Return the subnets in the field's content, up to the first one that is truncated or invalid. `version` is the
+    overlay's IP version."""
+    subnets: list[AdvertisedSubnet] = []
+    unread = data[1:]  # the first byte has a bit for each silent subnet
+    while unread and len(subnets) < MAX_ADVERTISED_SUBNETS:
+        prefix_length = unread[0]
+        address_size = (prefix_length + 7) // 8
+        packed = unread[1 : 1 + address_size]
+        if len(packed) != address_size:
+            break
+        network = _decode_network(packed, prefix_length, version)
         if network is None:
             break
-        found.append(AdvertisedSubnet(network, bool(data[0] >> len(found) & 1)))
-        rest = rest[1 + size :]
-    return tuple(found)
+
+        silent_bit = 1 << len(subnets)
+        subnets.append(AdvertisedSubnet(network, is_silent=bool(data[0] & silent_bit)))
+        unread = unread[1 + address_size :]
+    return tuple(subnets)
 
 
 def _decode_network(packed: bytes, length: int, version: int) -> Network | None:
-    """Return None if the prefix is too long or a host bit is set."""
+    """Return the network whose address starts with `packed`, or None if the prefix is too long or a host bit is set."""
     try:
         if version == 4:
             return IPv4Network((IPv4Address(packed.ljust(4, b"\0")), length))

@@ -44,14 +44,17 @@ _Fields: TypeAlias = list[tuple[str, int]]
 
 
 def decode(data: bytes) -> dict[str, GobValue]:
-    """Return the fields of the first value in a gob stream, by their Go names. Raises GobError. The sender omits fields
-    with a zero value. As in Go, trailing bytes are ignored."""
+    """Return the fields of the first value in a gob stream, by their Go names. The sender omits fields with a zero
+    value. As in Go, trailing bytes are ignored. Raises GobError unless that value is a struct of supported types."""
     stream = _Reader(data)
     types: dict[int, _Fields | None] = {}
-    message = _Reader(stream.read_bytes())
-    while (type_id := message.read_int()) < 0:
-        types[-type_id] = message.read_definition()
+    while True:
         message = _Reader(stream.read_bytes())
+        type_id = message.read_int()
+        if type_id >= 0:  # the value; the definitions before it have negated ids
+            break
+        types[-type_id] = message.read_definition()
+
     value = message.read_value(type_id, types)
     if not isinstance(value, dict):
         raise GobError("the value is not a struct")
@@ -73,7 +76,9 @@ class _Reader:
 
     def read_uint(self) -> int:
         first = self.read_raw(1)[0]
-        return first if first < 128 else int.from_bytes(self.read_raw(256 - first), "big")
+        if first < 128:
+            return first
+        return int.from_bytes(self.read_raw(256 - first), "big")
 
     def read_int(self) -> int:
         bits = self.read_uint()
@@ -99,8 +104,10 @@ class _Reader:
             return None
         if kind != _STRUCT:
             raise GobError("a type that metadata never uses")
+
         self.expect(1)
-        return [self.read_name_and_id() for _ in range(self.read_uint())]
+        field_count = self.read_uint()
+        return [self.read_name_and_id() for _ in range(field_count)]
 
     def read_name_and_id(self) -> tuple[str, int]:
         self.expect(1)
@@ -118,11 +125,17 @@ class _Reader:
             return self.read_string()
         if type_id not in types:
             raise GobError("a value of a type that metadata never uses")
+
         fields = types[type_id]
         if fields is None:
             return Opaque(self.read_bytes())
         if depth == _MAX_NESTING:
             raise GobError("nested more than 2 deep")
+        return self.read_struct(fields, types, depth)
+
+    def read_struct(self, fields: _Fields, types: dict[int, _Fields | None], depth: int) -> dict[str, GobValue]:
+        """Read the values of a struct's `fields`, and return them by name. Each value is preceded by how far its field
+        comes after the previous one, and 0 ends the struct."""
         values: dict[str, GobValue] = {}
         index = -1
         while delta := self.read_uint():

@@ -80,7 +80,20 @@ _SUBNETS_KIND = 5
 _ALTERNATE_ADDR_KIND = 6
 _UNANSWERED_KIND = 7
 _VERSION_TEXT = re.compile(rf"[0-9A-Za-z.+~_-]{{1,{MAX_VERSION_CHARS}}}")
-_U8_MAX, _U32_MAX = 0xFF, 0xFFFF_FFFF
+_U8_MAX = 0xFF
+_U32_MAX = 0xFFFF_FFFF
+
+# Pieces of the gob stream that `encode` writes. gob.py explains the layout.
+_META_ID = b"\xff\x82"  # the type ids 65, 66, 5 and 6, as gob ints
+_ADDR_ID = b"\xff\x84"
+_BYTES_ID = b"\x0a"
+_STRING_ID = b"\x0c"
+_DEFINE_META = b"\xff\x81"  # -65 and -66: a negated id starts the definition of that type
+_DEFINE_ADDR = b"\xff\x83"
+_STRUCT_TYPE = b"\x03"  # the kinds of definitions
+_OPAQUE_TYPE = b"\x06"
+_NEXT_FIELD = b"\x01"
+_END_STRUCT = b"\0"
 
 
 class MetaFormat(Enum):
@@ -164,34 +177,33 @@ class NodeMeta:
     unanswered: int = 0
 
     def __post_init__(self) -> None:
-        if len(self.key_fingerprints) > MAX_ANNOUNCED_KEYS or any(
-            len(key) != FINGERPRINT_SIZE for key in self.key_fingerprints
-        ):
+        """Raise ValueError for any value that the class's docstring rules out."""
+        has_bad_fingerprint = any(len(fingerprint) != FINGERPRINT_SIZE for fingerprint in self.key_fingerprints)
+        if len(self.key_fingerprints) > MAX_ANNOUNCED_KEYS or has_bad_fingerprint:
             raise ValueError("a few fingerprints, of 4 bytes")
         if self.version is not None and not _VERSION_TEXT.fullmatch(self.version):
             raise ValueError("a version is 1 to 16 letters, digits and .+-~_")
         if self.certificate is not None and not _is_proof(self.certificate):
             raise ValueError("a certificate has 32, 96, 194 or 198 bytes")
-        further = (
-            self.key_fingerprints or None,
-            self.version,
-            self.certificate,
-            self.local_addr,
-            self.networks or None,
-            self.alternate_addr,
-            self.unanswered or None,
-        )
-        if self.claim is None and further != (None,) * len(further):
+        if self.claim is None and self._has_optional_fields():
             raise ValueError("only a node with a claim announces its keys, version, certificate, address and networks")
+
         if len(self.public_key) != 32:
             raise ValueError("a public key is 32 bytes")
         if isinstance(self.overlay_addr, IPv6Address) and (self.overlay_addr.ipv4_mapped or self.overlay_addr.scope_id):
             raise ValueError("an overlay address is neither v4-mapped nor zoned")
 
+    def _has_optional_fields(self) -> bool:
+        """Return whether any of the fields after `claim` is set."""
+        if self.key_fingerprints or self.networks or self.unanswered:
+            return True
+        values = (self.version, self.certificate, self.local_addr, self.alternate_addr)
+        return any(value is not None for value in values)
+
     @property
     def is_signed(self) -> bool:
         """Whether the node claims to be approved. Only `Ownership` can tell whether it is."""
-        return len(self.certificate or b"") > GOSSIP_KEY_SIZE
+        return self.certificate is not None and len(self.certificate) > GOSSIP_KEY_SIZE
 
     @property
     def is_relay(self) -> bool:
@@ -205,9 +217,14 @@ class NodeMeta:
 
 
 def _is_proof(field: bytes) -> bool:
+    """Return whether a field of kind 2 has the right length for what it holds."""
+    if len(field) in (GOSSIP_KEY_SIZE, GOSSIP_KEY_SIZE + SIGNATURE_SIZE):
+        return True
+
     proof = Proof.unpack(field[: PROOF.size])
-    has_token = proof.prefix_length > 0 and len(field) == PROOF.size - (0 if proof.expires_at else EXPIRY_SIZE)
-    return has_token or len(field) in (GOSSIP_KEY_SIZE, GOSSIP_KEY_SIZE + SIGNATURE_SIZE)
+    has_token = proof.prefix_length > 0
+    size_with_token = PROOF.size if proof.expires_at else PROOF.size - EXPIRY_SIZE
+    return has_token and len(field) == size_with_token
 
 
 def is_valid_attempt(number: int) -> bool:
@@ -216,27 +233,38 @@ def is_valid_attempt(number: int) -> bool:
 
 
 def encode(meta: NodeMeta) -> bytes:
-    """Return the bytes to publish. Without a claim, they are exactly what the Go wesher sends. Format 0.2 gets a
-    single-address mask, because 0.2.6 routes the whole network that a received mask describes."""
-    members = [("OverlayAddr", _ADDR_ID), ("PubKey", _STRING_ID)]
-    address, key = meta.overlay_addr.packed, base64.b64encode(meta.public_key)
-    if meta.meta_format is MetaFormat.V03:
-        address_type = b"\xff\x83\x06\x01" + _encode_name_and_id("Addr", _ADDR_ID) + b"\0\0"
-        value = b"\x01" + _with_length(address)
-    else:
-        address_type = b"\xff\x83" + _encode_struct_type("IPNet", _ADDR_ID, [("IP", _BYTES_ID), ("Mask", _BYTES_ID)])
-        value = b"\x01\x01" + _with_length(address) + b"\x01" + _with_length(b"\xff" * len(address)) + b"\0"
-    value += b"\x01" + _with_length(key)
+    """Return the bytes to publish. Without a claim, they are exactly what the Go wesher sends."""
+    address_type, address_value = _encode_overlay_addr(meta.overlay_addr.packed, meta.meta_format)
+    fields = [("OverlayAddr", _ADDR_ID), ("PubKey", _STRING_ID)]
+    values = _NEXT_FIELD + address_value + _encode_bytes_field(base64.b64encode(meta.public_key))
     if meta.claim is not None:
-        members.append(("Wesher", _BYTES_ID))
-        value += b"\x01" + _with_length(_encode_extension(meta.claim, meta))
-    meta_type = b"\xff\x81" + _encode_struct_type("nodeMeta", _META_ID, members)
-    return _with_length(meta_type) + _with_length(address_type) + _with_length(_META_ID + value + b"\0")
+        fields.append(("Wesher", _BYTES_ID))
+        values += _encode_bytes_field(_encode_extension(meta.claim, meta))
+
+    messages = (
+        _DEFINE_META + _encode_struct_type("nodeMeta", _META_ID, fields),
+        _DEFINE_ADDR + address_type,
+        _META_ID + values + _END_STRUCT,
+    )
+    return b"".join(map(_with_length, messages))
+
+
+def _encode_overlay_addr(packed: bytes, meta_format: MetaFormat) -> tuple[bytes, bytes]:
+    """Return the gob type of the field `OverlayAddr`, and its value. Format 0.2 gets a single-address mask, because
+    0.2.6 routes the whole network that a received mask describes."""
+    if meta_format is MetaFormat.V03:
+        addr_type = _OPAQUE_TYPE + _NEXT_FIELD + _encode_name_and_id("Addr", _ADDR_ID) + _END_STRUCT + _END_STRUCT
+        return addr_type, _with_length(packed)
+
+    ip_net_type = _encode_struct_type("IPNet", _ADDR_ID, [("IP", _BYTES_ID), ("Mask", _BYTES_ID)])
+    mask = b"\xff" * len(packed)
+    return ip_net_type, _encode_bytes_field(packed) + _encode_bytes_field(mask) + _END_STRUCT
 
 
 def check_room_for_token(subnets: Sequence[Network]) -> None:
-    """Raise ValueError unless a token-admitted node's metadata with these subnets always fits, whatever addresses,
-    cluster keys and version it has later. That of any other node does, even with the longest --routes."""
+    """Raise ValueError if the metadata of a node that a token has admitted could get too large with these subnets,
+    whatever addresses, cluster keys and version it has later. Other nodes have a shorter certificate, so their metadata
+    fits even with the longest --routes."""
     if not subnets:
         return
     largest = NodeMeta(
@@ -251,6 +279,7 @@ def check_room_for_token(subnets: Sequence[Network]) -> None:
         networks=tuple(map(AdvertisedSubnet, subnets)),
         alternate_addr=IPv6Address(1),
     )
+
     fitting = len(subnets)
     while len(encode(replace(largest, networks=largest.networks[:fitting]))) > MAX_SENT_META_BYTES:
         fitting -= 1
@@ -261,55 +290,77 @@ def check_room_for_token(subnets: Sequence[Network]) -> None:
         )
 
 
-_META_ID, _ADDR_ID, _BYTES_ID, _STRING_ID = b"\xff\x82", b"\xff\x84", b"\x0a", b"\x0c"  # gob ints 65, 66, 5, 6
-
-
 def _with_length(data: bytes) -> bytes:
     """Prefix `data`, which must be shorter than 65536 bytes, with its length as a gob uint."""
-    length = len(data).to_bytes(1 if len(data) < 256 else 2, "big")
-    return (length if len(data) < 128 else bytes([256 - len(length)]) + length) + data
+    if len(data) < 128:
+        return bytes([len(data)]) + data
+    length_size = 1 if len(data) < 256 else 2
+    return bytes([256 - length_size]) + len(data).to_bytes(length_size, "big") + data
+
+
+def _encode_bytes_field(data: bytes) -> bytes:
+    """Return the next field of a gob struct, which holds bytes or a string."""
+    return _NEXT_FIELD + _with_length(data)
 
 
 def _encode_name_and_id(name: str, type_id: bytes) -> bytes:
     """Return a gob CommonType or fieldType. Both have the same fields: 0 Name, 1 Id."""
-    return b"\x01" + _with_length(name.encode()) + b"\x01" + type_id + b"\0"
+    return _encode_bytes_field(name.encode()) + _NEXT_FIELD + type_id + _END_STRUCT
 
 
-def _encode_struct_type(name: str, type_id: bytes, members: list[tuple[str, bytes]]) -> bytes:
-    """Return a gob wireType whose field 2 is structT."""
-    fields = b"".join(_encode_name_and_id(member, member_id) for member, member_id in members)
-    return b"\x03\x01" + _encode_name_and_id(name, type_id) + b"\x01" + bytes([len(members)]) + fields + b"\0\0"
+def _encode_struct_type(name: str, type_id: bytes, fields: list[tuple[str, bytes]]) -> bytes:
+    """Return the gob definition of a struct with these `fields`, each a name and a type id. In Go's terms, that is a
+    wireType whose field 2 is structT."""
+    header = _NEXT_FIELD + _encode_name_and_id(name, type_id)
+    field_list = _NEXT_FIELD + bytes([len(fields)])
+    for field_name, field_id in fields:
+        field_list += _encode_name_and_id(field_name, field_id)
+    return _STRUCT_TYPE + header + field_list + _END_STRUCT + _END_STRUCT
 
 
 def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
     """Return the content of the field `Wesher`: the claim, the key fingerprints and the optional fields."""
-    keys, version = meta.key_fingerprints, (meta.version or "").encode("ascii")
-    found = [
-        (_CERTIFICATE_KIND, meta.certificate),
-        (_LOCAL_ADDR_KIND, None if meta.local_addr is None else meta.local_addr.packed),
-        (_VERSION_KIND, version or None),
-        (_SUBNETS_KIND, encode_subnets(meta.networks) if meta.networks else None),
-        (_ALTERNATE_ADDR_KIND, None if meta.alternate_addr is None else meta.alternate_addr.packed),
-        (_UNANSWERED_KIND, meta.unanswered.to_bytes(UNANSWERED_SIZE) if meta.unanswered else None),
-    ]
-    fields = b"".join(bytes([kind, len(value)]) + value for kind, value in found if value is not None)
-    fingerprints = bytes([len(keys)]) + b"".join(keys) if keys or fields else b""
-    return _EXTENSION.pack(_EXTENSION_VERSION, claim.flags, claim.attempt, claim.claim_time) + fingerprints + fields
+    fields = _encode_fields(meta)
+    extension = _EXTENSION.pack(_EXTENSION_VERSION, claim.flags, claim.attempt, claim.claim_time)
+    if meta.key_fingerprints or fields:
+        extension += bytes([len(meta.key_fingerprints)]) + b"".join(meta.key_fingerprints)
+    return extension + fields
+
+
+def _encode_fields(meta: NodeMeta) -> bytes:
+    """Return the optional fields that `meta` has, each as its kind, its length and its value."""
+    values: dict[int, bytes] = {}
+    if meta.certificate is not None:
+        values[_CERTIFICATE_KIND] = meta.certificate
+    if meta.local_addr is not None:
+        values[_LOCAL_ADDR_KIND] = meta.local_addr.packed
+    if meta.version:
+        values[_VERSION_KIND] = meta.version.encode("ascii")
+    if meta.networks:
+        values[_SUBNETS_KIND] = encode_subnets(meta.networks)
+    if meta.alternate_addr is not None:
+        values[_ALTERNATE_ADDR_KIND] = meta.alternate_addr.packed
+    if meta.unanswered:
+        values[_UNANSWERED_KIND] = meta.unanswered.to_bytes(UNANSWERED_SIZE)
+
+    return b"".join(bytes([kind, len(value)]) + value for kind, value in values.items())
 
 
 def decode(data: bytes) -> NodeMeta:
-    """Decode metadata in either format. Raises MetaError. A v4-mapped overlay address becomes plain IPv4. The mask of
-    format 0.2 is ignored, because a peer's only allowed IP is its address."""
-    found = _decode_cached(data)
-    if isinstance(found, MetaFault):
-        raise MetaError(found)
-    return found
+    """Decode metadata in either format. Raises MetaError if it doesn't describe a peer.
+
+    A v4-mapped overlay address becomes plain IPv4. The mask of format 0.2 is ignored, because a peer's only allowed IP
+    is its address."""
+    decoded = _decode_cached(data)
+    if isinstance(decoded, MetaFault):
+        raise MetaError(decoded)
+    return decoded
 
 
 def decode_or_none(data: bytes | None) -> NodeMeta | None:
     """Like `decode`, but return None if the metadata is missing or invalid."""
-    found = _decode_cached(data or b"")
-    return found if isinstance(found, NodeMeta) else None
+    decoded = _decode_cached(data or b"")
+    return decoded if isinstance(decoded, NodeMeta) else None
 
 
 def read_overlay_addr(data: bytes | None) -> IPv4Address | IPv6Address | None:
@@ -333,20 +384,26 @@ def read_public_key(data: bytes | None) -> bytes | None:
 def is_revoked(data: bytes | None, revoked: Container[bytes]) -> bool:
     """Return whether the node's own key, or that of the token which has admitted it, is among the `revoked` ones."""
     meta = decode_or_none(data)
-    keys = () if meta is None else list_revocable_keys(meta.public_key, meta.certificate or b"")
+    if meta is None:
+        return False
+    keys = list_revocable_keys(meta.public_key, meta.certificate or b"")
     return any(key in revoked for key in keys)
 
 
 def read_prefix_length(data: bytes | None) -> int:
     """Return how many characters of a node's name its token vouches for, or 0 unless a token has admitted it."""
     meta = decode_or_none(data)
-    return 0 if meta is None or meta.certificate is None else Proof.unpack(meta.certificate).prefix_length
+    if meta is None or meta.certificate is None:
+        return 0
+    return Proof.unpack(meta.certificate).prefix_length
 
 
 def read_expiry(data: bytes | None) -> int:
     """Return when the token that has admitted a node expires, in seconds since 2020, or 0 if it has no such token."""
     meta = decode_or_none(data)
-    return 0 if meta is None or meta.certificate is None else Proof.unpack(meta.certificate).expires_at
+    if meta is None or meta.certificate is None:
+        return 0
+    return Proof.unpack(meta.certificate).expires_at
 
 
 def is_transient(data: bytes | None) -> bool:
@@ -355,9 +412,11 @@ def is_transient(data: bytes | None) -> bool:
     return read_prefix_length(data) > 0
 
 
-def is_same_node(one: bytes, other: bytes) -> bool:
+def is_same_node(first: bytes, second: bytes) -> bool:
     """Return whether both sets of metadata are valid and have the same public key."""
-    return read_public_key(one) == read_public_key(other) is not None
+    first_key = read_public_key(first)
+    second_key = read_public_key(second)
+    return first_key is not None and first_key == second_key
 
 
 def has_claim(data: bytes) -> bool:
@@ -376,20 +435,28 @@ def _decode_cached(data: bytes) -> NodeMeta | MetaFault:
 
 
 def _decode(data: bytes) -> NodeMeta:
+    """Do the work of `decode`, without the cache."""
     if not data:
         raise MetaError(MetaFault.EMPTY)
     try:
         fields = gob.decode(data)
     except GobError:
         raise MetaError(MetaFault.MALFORMED) from None
-    overlay_addr, form = _parse_overlay_addr(fields.get("OverlayAddr"))
+
+    overlay_addr, meta_format = _parse_overlay_addr(fields.get("OverlayAddr"))
+    public_key = _parse_public_key(fields.get("PubKey"))
     extension = fields.get("Wesher")
     claim = _parse_claim(extension)
-    meta = NodeMeta(overlay_addr, _parse_public_key(fields.get("PubKey")), form, claim)
-    return _add_keys_and_fields(meta, extension) if claim is not None and isinstance(extension, bytes) else meta
+
+    meta = NodeMeta(overlay_addr, public_key, meta_format, claim)
+    if claim is not None and isinstance(extension, bytes):
+        return _add_keys_and_fields(meta, extension)
+    return meta
 
 
 def _parse_overlay_addr(value: GobValue | None) -> tuple[IPv4Address | IPv6Address, MetaFormat]:
+    """Return the address in the field `OverlayAddr`, and the format that its type reveals. Raises MetaError if it is
+    missing or invalid."""
     match value:
         case None | gob.Opaque(b""):
             raise MetaError(MetaFault.NO_ADDRESS)
@@ -402,7 +469,8 @@ def _parse_overlay_addr(value: GobValue | None) -> tuple[IPv4Address | IPv6Addre
 
 
 def _parse_ip_net(ip_net: dict[str, GobValue]) -> bytes:
-    """Return the packed address in a Go net.IPNet, whose mask is required but ignored. Raises MetaError."""
+    """Return the packed address in a Go net.IPNet. Raises MetaError if that or the mask is missing or has the wrong
+    type. The mask's value is ignored."""
     match ip_net.get("IP", b""), ip_net.get("Mask", b""):
         case b"", _:
             raise MetaError(MetaFault.NO_ADDRESS)
@@ -425,6 +493,7 @@ def _parse_address(packed: bytes) -> IPv4Address | IPv6Address:
 
 
 def _parse_public_key(value: GobValue | None) -> bytes:
+    """Decode the base64 in the field `PubKey`. Raises MetaError if it is missing or invalid."""
     if value is None or value == "":
         raise MetaError(MetaFault.NO_KEY)
     if not isinstance(value, str):
@@ -433,6 +502,7 @@ def _parse_public_key(value: GobValue | None) -> bytes:
         key = base64.b64decode(value, validate=True)
     except ValueError:  # not base64, or not even ASCII
         raise MetaError(MetaFault.BAD_KEY) from None
+
     # Only the canonical text is accepted, because decoders differ on stray trailing bits and excess padding.
     if len(key) != 32 or base64.b64encode(key).decode() != value:
         raise MetaError(MetaFault.BAD_KEY)
@@ -450,19 +520,31 @@ def _parse_claim(value: GobValue | None) -> AddressClaim | None:
 
 
 def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
-    """Return `meta` plus the fingerprints and fields after the claim, unless the fingerprint list is invalid."""
-    number, *_ = extension[_EXTENSION.size :] or b"\0"
-    begins, ends = _EXTENSION.size + 1, _EXTENSION.size + 1 + number * FINGERPRINT_SIZE
-    if number > MAX_ANNOUNCED_KEYS or len(extension) < ends:
+    """Return `meta` plus the key fingerprints and the optional fields that follow the claim in the field `Wesher`.
+    If the list of fingerprints is missing or invalid, `meta` is returned as it is."""
+    after_claim = extension[_EXTENSION.size :]
+    if not after_claim:
         return meta
-    fields = _parse_fields(extension[ends:])
-    version, certificate = fields.get(_VERSION_KIND, b"").decode("latin-1"), fields.get(_CERTIFICATE_KIND)
+
+    key_count = after_claim[0]
+    keys_end = 1 + key_count * FINGERPRINT_SIZE
+    if key_count > MAX_ANNOUNCED_KEYS or len(after_claim) < keys_end:
+        return meta
+    fingerprints = tuple(after_claim[at : at + FINGERPRINT_SIZE] for at in range(1, keys_end, FINGERPRINT_SIZE))
+
+    # An invalid field counts as missing.
+    fields = _parse_fields(after_claim[keys_end:])
+    version = fields.get(_VERSION_KIND, b"").decode("latin-1")
+    certificate = fields.get(_CERTIFICATE_KIND)
+    if certificate is not None and not _is_proof(certificate):
+        certificate = None
     unanswered = fields.get(_UNANSWERED_KIND, b"")
+
     return replace(
         meta,
-        key_fingerprints=tuple(extension[at : at + FINGERPRINT_SIZE] for at in range(begins, ends, FINGERPRINT_SIZE)),
+        key_fingerprints=fingerprints,
         version=version if _VERSION_TEXT.fullmatch(version) else None,
-        certificate=certificate if certificate is not None and _is_proof(certificate) else None,
+        certificate=certificate,
         local_addr=_parse_address_field(fields.get(_LOCAL_ADDR_KIND, b"")),
         networks=decode_subnets(fields.get(_SUBNETS_KIND, b""), meta.overlay_addr.version),
         alternate_addr=_parse_address_field(fields.get(_ALTERNATE_ADDR_KIND, b"")),
@@ -477,7 +559,11 @@ def _parse_address_field(packed: bytes) -> IPv4Address | IPv6Address | None:
 def _parse_fields(data: bytes) -> dict[int, bytes]:
     """Return the fields by kind, stopping at a truncated one. If a kind is repeated, the first wins."""
     fields: dict[int, bytes] = {}
-    while len(data) >= 2 and len(data) >= 2 + data[1]:
-        fields.setdefault(data[0], data[2 : 2 + data[1]])
-        data = data[2 + data[1] :]
+    while len(data) >= 2:
+        kind, length = data[:2]
+        end = 2 + length
+        if len(data) < end:
+            break
+        fields.setdefault(kind, data[2:end])
+        data = data[end:]
     return fields
