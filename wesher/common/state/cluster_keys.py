@@ -135,7 +135,8 @@ class ClusterKeys:
     @property
     def primary(self) -> HeldKey:
         """The key that encrypts: the highest-ranking one in the phase USED."""
-        return max((key for key in self.held if key.phase is KeyPhase.USED), key=lambda key: key.rank)
+        used_keys = (key for key in self.held if key.phase is KeyPhase.USED)
+        return max(used_keys, key=lambda key: key.rank)
 
     def get_role(self, key: HeldKey) -> KeyRole:
         return _get_role(key, self.primary)
@@ -143,8 +144,9 @@ class ClusterKeys:
     @property
     def raw_keys(self) -> tuple[bytes, ...]:
         """The held keys as bytes, in the order in which decryption tries them: the primary, then newest first."""
-        others = sorted((key for key in self.held if key != self.primary), key=lambda key: key.rank, reverse=True)
-        return tuple(key.key for key in (self.primary, *others))
+        secondary_keys = [key for key in self.held if key != self.primary]
+        secondary_keys.sort(key=lambda key: key.rank, reverse=True)
+        return tuple(key.key for key in (self.primary, *secondary_keys))
 
     @property
     def fingerprints(self) -> tuple[bytes, ...]:
@@ -184,24 +186,32 @@ def merge_record(keys: ClusterKeys, record: KeyRecord, seconds_since_2020: int) 
     its epoch is too far in the future, or if its key has been dropped and would not become the primary."""
     if is_ahead_of_clock(record.epoch, seconds_since_2020):
         return keys
-    known = next((key for key in keys.held if key.key == record.key), None)
     grace = min(max(record.grace, MIN_GRACE_S), MAX_GRACE_S)
     received = HeldKey(record.key, record.epoch, record.phase, grace)
+
     # A dropped key can become the highest again, because a member that still had it got a record with a new epoch.
-    is_primary = received.phase is KeyPhase.USED and received.rank > keys.primary.rank
-    if not is_primary and any(gone.fingerprint == received.fingerprint for gone in keys.dropped):
+    would_be_primary = received.phase is KeyPhase.USED and received.rank > keys.primary.rank
+    if not would_be_primary and any(dropped.fingerprint == received.fingerprint for dropped in keys.dropped):
         return keys
-    if known is None:
-        return _add_key(keys, received)
-    higher = replace(
+
+    for known in keys.held:
+        if known.key == received.key:
+            return _update_key(keys, known, received)
+    return _add_key(keys, received)
+
+
+def _update_key(keys: ClusterKeys, known: HeldKey, received: HeldKey) -> ClusterKeys:
+    """Return the ring with the epoch, phase and grace of the `known` key raised to those that were `received`, or the
+    same object if none of them is higher."""
+    updated = replace(
         known,
         epoch=max(known.epoch, received.epoch),
         phase=max(known.phase, received.phase),
         grace=max(known.grace, received.grace),
     )
-    if higher == known:
+    if updated == known:
         return keys
-    return _replace_held_keys(keys, tuple(higher if key is known else key for key in keys.held))
+    return _replace_held_keys(keys, tuple(updated if key is known else key for key in keys.held))
 
 
 def install_key(keys: ClusterKeys, key: bytes, seconds_since_2020: int, grace: int) -> ClusterKeys:
@@ -213,8 +223,13 @@ def install_key(keys: ClusterKeys, key: bytes, seconds_since_2020: int, grace: i
 
 def use_key(keys: ClusterKeys, key_fingerprint: bytes) -> ClusterKeys:
     """Return the ring with this key marked as used, which makes it the primary unless a used key outranks it."""
-    held = tuple(replace(key, phase=KeyPhase.USED) if key.fingerprint == key_fingerprint else key for key in keys.held)
-    return _replace_held_keys(keys, held)
+    held = []
+    for key in keys.held:
+        if key.fingerprint == key_fingerprint:
+            held.append(replace(key, phase=KeyPhase.USED))
+        else:
+            held.append(key)
+    return _replace_held_keys(keys, tuple(held))
 
 
 def replace_all_keys(keys: ClusterKeys, key: bytes, seconds_since_2020: int) -> ClusterKeys:
@@ -229,14 +244,14 @@ def apply_configured_key(keys: ClusterKeys, key: bytes) -> tuple[ClusterKeys, st
 
     A retiring or dropped `key` has been rotated out since it was configured, so the ring stays as it is. A pending one
     was copied from another node by the operator, and is used from now on. An unknown key replaces the whole ring."""
-    name = fingerprint(key)
+    key_fingerprint = fingerprint(key)
     if key == keys.primary.key:
         return keys, None
     if any(held.key == key and keys.get_role(held) is KeyRole.PENDING for held in keys.held):
-        return use_key(keys, name), None
+        return use_key(keys, key_fingerprint), None
     if any(held.key == key for held in keys.held):
         return keys, "is being replaced by a rotation, so wesher uses the newer one"
-    if any(gone.fingerprint == name and gone.phase is KeyPhase.USED for gone in keys.dropped):
+    if any(gone.fingerprint == key_fingerprint and gone.phase is KeyPhase.USED for gone in keys.dropped):
         return keys, "was replaced by a rotation, so wesher uses the newer one"
     return ClusterKeys.from_key(key), None
 
@@ -248,57 +263,79 @@ def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()
     always keep at least MIN_GRACE_S."""
     if all(key.seconds_left is None for key in keys.held):
         return keys
-    places = {name: place for place, name in enumerate(needed)}
 
-    def get_time_left(key: HeldKey) -> float | None:
-        if key.seconds_left is None:
-            return None
-        shortest = MIN_GRACE_S if key.phase is KeyPhase.USED and key.fingerprint in places else 0.0
-        return max(shortest, key.seconds_left - seconds)
+    places = {key_fingerprint: place for place, key_fingerprint in enumerate(needed)}
+    last_place = len(places)
+    by_need = sorted(keys.held, key=lambda key: places.get(key.fingerprint, last_place))
 
-    in_order = sorted(keys.held, key=lambda key: places.get(key.fingerprint, len(places)))
-    held = [replace(key, seconds_left=get_time_left(key)) for key in in_order]
-    gone = [DroppedKey(key.fingerprint, key.phase) for key in held if key.seconds_left == 0]
-    return ClusterKeys(
-        tuple(key for key in held if key.seconds_left != 0), _trim_dropped_keys((*keys.dropped, *gone), set())
-    )
+    held = []
+    dropped = list(keys.dropped)
+    for key in by_need:
+        seconds_left = _count_down(key, seconds, is_needed=key.fingerprint in places)
+        if seconds_left == 0:
+            dropped.append(DroppedKey(key.fingerprint, key.phase))
+        else:
+            held.append(replace(key, seconds_left=seconds_left))
+    return ClusterKeys(tuple(held), _trim_dropped_keys(dropped, set()))
+
+
+def _count_down(key: HeldKey, seconds: float, *, is_needed: bool) -> float | None:
+    """Return how long the key has left `seconds` later, or None if it never expires."""
+    if key.seconds_left is None:
+        return None
+    minimum_s = MIN_GRACE_S if key.phase is KeyPhase.USED and is_needed else 0.0
+    return max(minimum_s, key.seconds_left - seconds)
 
 
 def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterKeys:
     """Return the ring with the keys `held`, restarting the timer of each key whose role has changed. No retiring key
     outlasts the primary key's grace period, whatever period an attacker gave to earlier keys."""
     former_primary = keys.primary
-    times_left = {(key.key, _get_role(key, former_primary)): key.seconds_left for key in keys.held}
-    new = ClusterKeys(held, _trim_dropped_keys(keys.dropped, {key.fingerprint for key in held}))
-    primary = new.primary
-    limits = {KeyRole.PRIMARY: None, KeyRole.PENDING: UNUSED_KEY_LIFETIME_S, KeyRole.RETIRING: float(primary.grace)}
+    running_timers = {(key.key, _get_role(key, former_primary)): key.seconds_left for key in keys.held}
 
-    def with_time_left(key: HeldKey) -> HeldKey:
+    held_fingerprints = {key.fingerprint for key in held}
+    ring = ClusterKeys(held, _trim_dropped_keys(keys.dropped, held_fingerprints))
+    primary = ring.primary
+    lifetimes = {KeyRole.PRIMARY: None, KeyRole.PENDING: UNUSED_KEY_LIFETIME_S, KeyRole.RETIRING: float(primary.grace)}
+
+    timed_keys = []
+    for key in ring.held:
         role = _get_role(key, primary)
-        times = (times_left.get((key.key, role)), limits[role])
-        return replace(key, seconds_left=min((time for time in times if time is not None), default=None))
-
-    return replace(new, held=tuple(map(with_time_left, new.held)))
+        running_timer = running_timers.get((key.key, role))  # None if the key is new, or had another role
+        limits = [limit for limit in (running_timer, lifetimes[role]) if limit is not None]
+        timed_keys.append(replace(key, seconds_left=min(limits, default=None)))
+    return replace(ring, held=tuple(timed_keys))
 
 
 def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     """Return the ring with `new` added, or the same object if there is no room for it.
 
     In a full ring it replaces the lowest key that was never used, since nothing was ever encrypted with that one, or
-    else the least needed key."""
-    is_old = new.rank < keys.primary.rank
-    if len(keys.held) < MAX_HELD_KEYS - is_old:
+    else the least needed key. A key that ranks below the primary replaces none, and never gets the last free slot."""
+    is_below_primary = new.rank < keys.primary.rank
+    capacity = MAX_HELD_KEYS - 1 if is_below_primary else MAX_HELD_KEYS
+    if len(keys.held) < capacity:
         return _replace_held_keys(keys, (*keys.held, new))
-    unused = sorted((key for key in keys.held if key.phase is KeyPhase.INSTALLED), key=lambda key: key.rank)
-    if is_old or (new.phase is KeyPhase.INSTALLED and unused and new.rank < unused[0].rank):
+    if is_below_primary:
         return keys
-    removed = (*unused, *(key for key in reversed(keys.held) if key != keys.primary))[0]
-    return _replace_held_keys(keys, (*(key for key in keys.held if key is not removed), new))
+
+    unused_keys = [key for key in keys.held if key.phase is KeyPhase.INSTALLED]
+    if unused_keys:
+        removed = min(unused_keys, key=lambda key: key.rank)
+        if new.phase is KeyPhase.INSTALLED and new.rank < removed.rank:
+            return keys
+    else:
+        secondary_keys = [key for key in keys.held if key != keys.primary]
+        removed = secondary_keys[-1]  # the ring is ordered by need
+
+    remaining_keys = [key for key in keys.held if key is not removed]
+    return _replace_held_keys(keys, (*remaining_keys, new))
 
 
 def _next_epoch(keys: ClusterKeys, seconds_since_2020: int) -> int:
     """Return the epoch for a new key: the current time, raised if necessary to exceed that of every held key."""
-    return min(max(seconds_since_2020, *(key.epoch + 1 for key in keys.held)), _U32_MAX)
+    highest_epoch = max(key.epoch for key in keys.held)
+    return min(max(seconds_since_2020, highest_epoch + 1), _U32_MAX)
 
 
 def _trim_dropped_keys(dropped: Iterable[DroppedKey], held: set[bytes]) -> tuple[DroppedKey, ...]:

@@ -44,7 +44,8 @@ class StateFile:
         self._unreported_backup: str | None = None  # a backup whose path `save` has yet to return
 
     def load(self) -> SavedState | None:
-        """Return the saved state, falling back to Go wesher 0.2.6's, or None if there is no file. Raise StateError."""
+        """Return the saved state, falling back to Go wesher 0.2.6's, or None if there is no file. Raises StateError if
+        the file is unusable."""
         try:
             state = _read_state(self.path)
         except StateError:
@@ -52,7 +53,9 @@ class StateFile:
             raise
         if state is None:
             return self._load_legacy_file()
-        self._key_on_disk, self._has_unread_content = state.cluster_key, state.remark is not None
+
+        self._key_on_disk = state.cluster_key
+        self._has_unread_content = state.remark is not None
         return state
 
     def _load_legacy_file(self) -> SavedState | None:
@@ -64,9 +67,11 @@ class StateFile:
             raise StateError(f"missing, and the fallback {path} is unusable: {error}") from None
         if state is None:
             return None
-        state = replace(state, meta_format=state.meta_format or MetaFormat.V02)
-        taken_over = f"missing, so wesher fell back to {path}"
-        return replace(state, remark=f"{taken_over}; {state.remark}" if state.remark else taken_over)
+
+        remark = f"missing, so wesher fell back to {path}"
+        if state.remark:
+            remark += f"; {state.remark}"
+        return replace(state, meta_format=state.meta_format or MetaFormat.V02, remark=remark)
 
     def save(self, state: SavedState) -> str | None:
         """Write `state` unless it is unchanged. On OSError, the old file stays in place.
@@ -76,20 +81,28 @@ class StateFile:
         content = render_state(state)
         if content == self._last_content and self.write_error is None:
             return None
+
+        would_lose_key = self._key_on_disk is not None and self._key_on_disk not in _list_cluster_keys(state)
         try:
-            if self._has_unread_content or self._key_on_disk not in (None, *_list_cluster_keys(state)):
+            if self._has_unread_content or would_lose_key:
                 self._unreported_backup = self.back_up()
             self._write_atomically(content, self.path)
         except OSError as error:
             self.write_error = error.errno
             raise
-        self._key_on_disk, self._has_unread_content, self._last_content = state.cluster_key, False, content
+
+        self._key_on_disk = state.cluster_key
+        self._has_unread_content = False
+        self._last_content = content
         self.write_error = None
-        backup_path, self._unreported_backup = self._unreported_backup, None
+
+        backup_path = self._unreported_backup
+        self._unreported_backup = None
         return backup_path
 
     def back_up(self) -> str | None:
-        """Copy the file to a new name and return that, or None if there is no file. Raise OSError."""
+        """Copy the file to a new name and return that, or None if there is no file. Raises OSError if the file is too
+        large or can't be copied."""
         try:
             old = _open(self.path)
         except FileNotFoundError:
@@ -98,6 +111,7 @@ class StateFile:
             content = old.read(MAX_STATE_FILE_BYTES + 1)
         if len(content) > MAX_STATE_FILE_BYTES:  # perhaps a sparse file that is larger than the disk
             raise OSError(EFBIG, "the existing file is larger than 16 MiB, so move it away")
+
         backup_path = self._reserve_backup_path()
         try:
             self._write_atomically(content, backup_path)
@@ -105,7 +119,11 @@ class StateFile:
             with suppress(FileNotFoundError):
                 os.unlink(backup_path)
             raise
-        self._key_on_disk, self._has_unread_content, self._last_content = None, False, None
+
+        # Overwriting the file can no longer lose anything.
+        self._key_on_disk = None
+        self._has_unread_content = False
+        self._last_content = None
         return backup_path
 
     def _reserve_backup_path(self) -> str:
@@ -123,17 +141,20 @@ class StateFile:
 
 
 def _list_cluster_keys(state: SavedState) -> tuple[bytes | None, ...]:
-    return (state.cluster_key,) if state.keys is None else tuple(key.key for key in state.keys.held)
+    if state.keys is None:
+        return (state.cluster_key,)
+    return tuple(key.key for key in state.keys.held)
 
 
 def _read_state(path: str) -> SavedState | None:
-    """Parse the file at `path`, or return None if there is none. Raise StateError."""
+    """Parse the file at `path`, or return None if there is none. Raises StateError if it is unusable."""
     content = read_state_bytes(path)
     return None if content is None else parse_state(content)
 
 
 def read_state_bytes(path: str) -> bytes | None:
-    """Return as much of the file as `parse_state` needs, or None if there is none. Raise StateError."""
+    """Return as much of the file as `parse_state` needs, or None if there is none. Raises StateError if it can't be
+    opened or read."""
     try:
         file = _open(path)
     except FileNotFoundError:
@@ -173,9 +194,12 @@ def read_state(config: AgentConfig, file: StateFile) -> SavedState:
         if config.cluster_key is None:
             raise _make_no_key_error(file, str(error)) from None
         return replace(EMPTY_STATE, remark=str(error))
-    if saved is not None and saved.cluster_key is None and config.cluster_key is None:
+
+    if saved is None:
+        return EMPTY_STATE
+    if saved.cluster_key is None and config.cluster_key is None:
         raise _make_no_key_error(file, "it has no cluster key")
-    return saved or EMPTY_STATE
+    return saved
 
 
 def _make_no_key_error(file: StateFile, reason: str) -> StartError:

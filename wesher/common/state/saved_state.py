@@ -21,7 +21,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -38,6 +38,7 @@ from wesher.common.wire.limits import CLUSTER_KEY_SIZE
 
 MAX_STATE_FILE_BYTES = 16 << 20  # bytes; 4000 members, each with the longest metadata, take a few MiB
 MAX_NODES = 8192  # entries that are read: a node has 8001 members at most
+_MAX_KEYS = 100  # held and dropped together; a longer ring counts as invalid
 _U32_MAX = 0xFFFF_FFFF
 
 _VERSION = 1  # of the object `Wesher`; increment it for any change that a released reader would misread
@@ -183,7 +184,9 @@ class SavedState:
 
     def get_local_node(self, name: str) -> SavedLocalNode | None:
         """Return this node's saved data, or None if there is none or it was saved under another name."""
-        return self.local_node if self.local_node is not None and self.local_node.node_name == name else None
+        if self.local_node is None or self.local_node.node_name != name:
+            return None
+        return self.local_node
 
 
 def _check_name(name: str) -> None:
@@ -194,53 +197,75 @@ def _check_name(name: str) -> None:
 
 def render_state(state: SavedState) -> bytes:
     """Return the file's bytes: ASCII JSON, indented by two spaces, each value on its own line, no final newline."""
-    key = None if state.cluster_key is None else _encode_base64(state.cluster_key)
-    ours: dict[str, object] = {"Version": _VERSION}
-    if state.local_node is not None:
-        ours["Own"] = _render_local_node(state.local_node)
-    if state.meta_format is not None:
-        ours["MetaForm"] = state.meta_format.value
-    if state.keys is not None and state.keys != ClusterKeys.from_key(state.keys.primary.key):
-        ours["Keys"] = [_render_held_key(key) for key in state.keys.held]
-        dropped = state.keys.dropped
-        ours["DroppedKeys"] = [{"Fingerprint": key.fingerprint.hex(), "Phase": key.phase.name} for key in dropped]
-    if state.ended_incarnations:
-        ours["Ended"] = [{"Name": name, "Incarnation": incarnation} for name, incarnation in state.ended_incarnations]
-    if state.statements:
-        ours["Statements"] = [_encode_base64(bytes(signed)) for signed in state.statements]
-    if state.revocation_sources:
-        ours["Doors"] = [
-            {"Key": _encode_base64(key), "Addr": str(ip), "Port": port} for key, (ip, port) in state.revocation_sources
-        ]
-    file = {"ClusterKey": key, "Nodes": [_render_node(node) for node in state.nodes], "Wesher": ours}
+    file = {
+        "ClusterKey": None if state.cluster_key is None else _encode_base64(state.cluster_key),
+        "Nodes": [_render_node(node) for node in state.nodes],
+        "Wesher": _render_extension(state),
+    }
     return json.dumps(file, indent=2).encode("ascii")
 
 
+def _render_extension(state: SavedState) -> dict[str, object]:
+    """Return the file's object `Wesher`, which holds what the Go wesher doesn't know. Empty parts are left out."""
+    extension: dict[str, object] = {"Version": _VERSION}
+    if state.local_node is not None:
+        extension["Own"] = _render_local_node(state.local_node)
+    if state.meta_format is not None:
+        extension["MetaForm"] = state.meta_format.value
+
+    keys = state.keys
+    if keys is not None and keys != ClusterKeys.from_key(keys.primary.key):  # otherwise, ClusterKey says it all
+        extension["Keys"] = [_render_held_key(key) for key in keys.held]
+        extension["DroppedKeys"] = [_render_dropped_key(key) for key in keys.dropped]
+
+    if state.ended_incarnations:
+        extension["Ended"] = [
+            {"Name": name, "Incarnation": incarnation} for name, incarnation in state.ended_incarnations
+        ]
+    if state.statements:
+        extension["Statements"] = [_encode_base64(bytes(signed)) for signed in state.statements]
+    if state.revocation_sources:
+        extension["Doors"] = [_render_revocation_source(source) for source in state.revocation_sources]
+    return extension
+
+
 def _render_node(node: SavedNode) -> dict[str, object]:
-    found: dict[str, object] = {"Name": node.name, "Addr": node.gossip_addr}
+    """Return a member's entry in `Nodes`."""
+    entry: dict[str, object] = {"Name": node.name, "Addr": node.gossip_addr}
     if node.meta is not None:
-        found["Meta"] = _encode_base64(node.meta)
-    if node.last_alive_at is not None:  # in an object of its own: newer memberlists have a State that is a number
-        found["Wesher"] = (
-            {"Seen": node.last_alive_at, "Last": node.last_state.value}
-            | ({"Answered": True} if node.has_answered else {})
-            | ({"Key": node.working_key.hex()} if node.working_key else {})
-            | ({"Proven": node.proven_addr} if node.proven_addr else {})
-        )
-    return found
+        entry["Meta"] = _encode_base64(node.meta)
+    if node.last_alive_at is None:
+        return entry
+
+    # These go into an object of their own, because newer memberlists have a State that is a number.
+    extension: dict[str, object] = {"Seen": node.last_alive_at, "Last": node.last_state.value}
+    if node.has_answered:
+        extension["Answered"] = True
+    if node.working_key:
+        extension["Key"] = node.working_key.hex()
+    if node.proven_addr:
+        extension["Proven"] = node.proven_addr
+    entry["Wesher"] = extension
+    return entry
 
 
-def _render_local_node(own: SavedLocalNode) -> dict[str, str | int]:
-    return {
-        "NodeName": own.node_name,
-        "Incarnation": own.incarnation,
-        "Attempt": own.attempt,
-        "ClaimTime": own.claim_time,
-        **({"Addr": own.gossip_addr} if own.gossip_addr else {}),
-        **({"Translated": own.translated_addr} if own.translated_addr else {}),
-        **({"Hidden": True} if own.is_hidden else {}),
-        **({"HostName": own.host_name} if own.host_name else {}),
+def _render_local_node(node: SavedLocalNode) -> dict[str, str | int]:
+    """Return the object `Own`, without the optional fields that are empty."""
+    entry: dict[str, str | int] = {
+        "NodeName": node.node_name,
+        "Incarnation": node.incarnation,
+        "Attempt": node.attempt,
+        "ClaimTime": node.claim_time,
     }
+    if node.gossip_addr:
+        entry["Addr"] = node.gossip_addr
+    if node.translated_addr:
+        entry["Translated"] = node.translated_addr
+    if node.is_hidden:
+        entry["Hidden"] = True
+    if node.host_name:
+        entry["HostName"] = node.host_name
+    return entry
 
 
 def _render_held_key(key: HeldKey) -> dict[str, str | int | None]:
@@ -252,6 +277,15 @@ def _render_held_key(key: HeldKey) -> dict[str, str | int | None]:
         "Grace": key.grace,
         "Left": left,
     }
+
+
+def _render_dropped_key(key: DroppedKey) -> dict[str, str]:
+    return {"Fingerprint": key.fingerprint.hex(), "Phase": key.phase.name}
+
+
+def _render_revocation_source(source: RevocationSource) -> dict[str, str | int]:
+    public_key, (ip, port) = source
+    return {"Key": _encode_base64(public_key), "Addr": str(ip), "Port": port}
 
 
 def _encode_base64(data: bytes) -> str:
@@ -267,30 +301,43 @@ def parse_state(data: bytes) -> SavedState:
         key = _recover_cluster_key(data)
         if key is None:
             raise
-        return SavedState(key, (), None, remark=f"{error.reason}; only its cluster key can be used")
+        remark = f"{error.reason}; only its cluster key can be used"
+        return SavedState(cluster_key=key, nodes=(), local_node=None, remark=remark)
+
     key = _parse_cluster_key(file.pop("clusterkey", None))
-    nodes, ours = file.get("nodes"), file.get("wesher")
-    own = ours if isinstance(ours, dict) else {}
-    form = next((known for known in MetaFormat if known.value == own.get("metaform")), None)
-    state = SavedState(
-        key,
-        tuple(_parse_list(nodes, _parse_node)),
-        next(_parse_list([own.get("own")], _parse_local_node), None),
-        _detect_go_format(nodes) if ours is None else form,
-        _parse_keys(own, key),
-        tuple(_parse_list(own.get("ended"), _parse_ended_incarnation)),
-        tuple(_parse_list(own.get("statements"), _parse_statement)),
-        tuple(_parse_list(own.get("doors"), _parse_revocation_source)),
-    )
-    if _has_all_data(json.loads(render_state(state), object_pairs_hook=_casefold_names), file):
+    state = _build_state(key, file)
+
+    # Whatever was skipped would be missing if the state were written back.
+    written_back = json.loads(render_state(state), object_pairs_hook=_casefold_names)
+    if _has_all_data(written_back, file):
         return state
     return replace(state, remark=_PARTLY_KNOWN_REMARK)
 
 
+def _build_state(cluster_key: bytes | None, file: dict[str, _Json]) -> SavedState:
+    """Return the state in the file's JSON object, skipping every part that is invalid."""
+    nodes = file.get("nodes")
+    extension = file.get("wesher")
+    is_go_file = extension is None
+    if not isinstance(extension, dict):
+        extension = {}
+
+    return SavedState(
+        cluster_key=cluster_key,
+        nodes=_parse_list(nodes, _parse_node),
+        local_node=_parse_local_node(extension.get("own")),
+        meta_format=_detect_go_format(nodes) if is_go_file else _parse_meta_format(extension.get("metaform")),
+        keys=_parse_keys(extension, cluster_key),
+        ended_incarnations=_parse_list(extension.get("ended"), _parse_ended_incarnation),
+        statements=_parse_list(extension.get("statements"), _parse_statement),
+        revocation_sources=_parse_list(extension.get("doors"), _parse_revocation_source),
+    )
+
+
 def _recover_cluster_key(data: bytes) -> bytes | None:
     """Return the cluster key of a damaged file; None if it is incomplete, or if there are two different ones."""
-    found = set(_KEY_LINE.findall(data))
-    return base64.b64decode(found.pop()) if len(found) == 1 else None
+    keys = set(_KEY_LINE.findall(data))
+    return base64.b64decode(keys.pop()) if len(keys) == 1 else None
 
 
 def _has_all_data(written: _Json, read: _Json) -> bool:
@@ -306,7 +353,8 @@ def _has_all_data(written: _Json, read: _Json) -> bool:
 
 
 def _parse_json_object(data: bytes) -> dict[str, _Json]:
-    """Return the file's object, with its names in lower case. Raises StateError."""
+    """Return the file's object, with its names in lower case. Raises StateError if the file is empty, exceeds a limit,
+    or is not a JSON object."""
     if len(data) > MAX_STATE_FILE_BYTES:
         raise StateError("larger than 16 MiB")
     if not data.strip():
@@ -315,6 +363,7 @@ def _parse_json_object(data: bytes) -> dict[str, _Json]:
         check_limits(data)
     except ValueError as error:
         raise StateError(str(error)) from None
+
     # As in Go, a damaged byte in a name must not make the whole file invalid.
     text = data.decode("utf-8", "surrogateescape")
     try:
@@ -323,6 +372,7 @@ def _parse_json_object(data: bytes) -> dict[str, _Json]:
         raise StateError(f"not JSON: {error.msg} (line {error.lineno} column {error.colno})") from None
     except ValueError:  # from _reject_constant, or for more than Python's limit of 4300 digits
         raise StateError("not JSON: NaN, Infinity or a number that is too long") from None
+
     if not isinstance(file, dict):
         raise StateError("not a JSON object")
     return cast(dict[str, _Json], file)
@@ -338,7 +388,7 @@ def _reject_constant(_: str) -> NoReturn:
 
 
 def _parse_cluster_key(value: _Json) -> bytes | None:
-    """Return None if the key is absent, and raise StateError if it is invalid."""
+    """Return the cluster key, or None if it is absent. Raises StateError if it is invalid."""
     if value is None:
         return None
     key = _decode_base64(value)
@@ -357,19 +407,24 @@ def _decode_base64(value: _Json) -> bytes | None:
         return None
 
 
-def _parse_list(value: _Json, parse: Callable[[Any], _T]) -> Iterator[_T]:
-    """Yield `parse` of each entry, up to MAX_NODES, skipping any that raise ValueError. A non-list yields nothing."""
-    for entry in value[:MAX_NODES] if isinstance(value, list) else ():
+def _parse_list(value: _Json, parse: Callable[[Any], _T]) -> tuple[_T, ...]:
+    """Return `parse` of each of the first MAX_NODES entries, skipping any that raise ValueError. A value that is not a
+    list has no entries."""
+    if not isinstance(value, list):
+        return ()
+    parsed = []
+    for entry in value[:MAX_NODES]:
         with suppress(ValueError):
-            yield parse(entry)
+            parsed.append(parse(entry))
+    return tuple(parsed)
 
 
 def _read_fields(entry: Any, **kinds: type) -> list[Any]:
     """Return the named fields of an object. Raises ValueError if one is missing or not exactly of the given type."""
-    found = entry if isinstance(entry, dict) else {}
-    if any(type(found.get(name)) is not kind for name, kind in kinds.items()):
+    fields = entry if isinstance(entry, dict) else {}
+    if any(type(fields.get(name)) is not kind for name, kind in kinds.items()):
         raise ValueError("a field is missing, or has another type")
-    return [found[name] for name in kinds]
+    return [fields[name] for name in kinds]
 
 
 def _parse_revocation_source(entry: Any) -> RevocationSource:
@@ -385,45 +440,86 @@ def _parse_statement(entry: Any) -> SignedStatement:
 
 
 def _parse_node(entry: Any) -> SavedNode:
+    """Return the member in an entry of `Nodes`. Raises ValueError if its name or its address is invalid."""
     name, addr = _read_fields(entry, name=str, addr=str)
-    node, ours = SavedNode(name, addr, _decode_base64(entry.get("meta"))), entry.get("wesher")
-    with suppress(ValueError):  # without a valid last state, the address can still be used
-        seen, last = _read_fields(ours, seen=int, last=str)
-        state = next((known for known in LastState if known.value == last), LastState.ALIVE)
-        key, proven = _parse_fingerprint(ours.get("key")), _parse_address(ours.get("proven"))
-        return SavedNode(name, addr, node.meta, seen, state, ours.get("answered") is True, key, proven)
-    return node
+    node = SavedNode(name, addr, _decode_base64(entry.get("meta")))
+
+    extension = entry.get("wesher")
+    try:
+        seen, last = _read_fields(extension, seen=int, last=str)
+        return SavedNode(
+            name=name,
+            gossip_addr=addr,
+            meta=node.meta,
+            last_alive_at=seen,
+            last_state=_parse_last_state(last),
+            has_answered=extension.get("answered") is True,
+            working_key=_parse_fingerprint(extension.get("key")),
+            proven_addr=_parse_address(extension.get("proven")),
+        )
+    except ValueError:
+        return node  # without a valid last state, the address can still be used
+
+
+def _parse_last_state(text: str) -> LastState:
+    """Return the state with this value, or ALIVE if this version knows none."""
+    try:
+        return LastState(text)
+    except ValueError:
+        return LastState.ALIVE
+
+
+def _parse_meta_format(value: _Json) -> MetaFormat | None:
+    for meta_format in MetaFormat:
+        if meta_format.value == value:
+            return meta_format
+    return None
 
 
 def _parse_fingerprint(value: object) -> bytes:
     """Decode a key fingerprint from hex, or return b"" if it is invalid."""
+    if not isinstance(value, str) or len(value) != 2 * FINGERPRINT_SIZE:
+        return b""
     try:
-        return bytes.fromhex(value) if isinstance(value, str) and len(value) == 2 * FINGERPRINT_SIZE else b""
+        return bytes.fromhex(value)
     except ValueError:
         return b""
 
 
-def _parse_local_node(entry: Any) -> SavedLocalNode:
-    """Raises ValueError if the entry is invalid. The node may then have to refute messages about its last run, and
-    change its overlay address."""
-    fields = _read_fields(entry, nodename=str, incarnation=int, attempt=int, claimtime=int)
-    name, incarnation, attempt, claim_time = fields
-    own, translated = _parse_address(entry.get("addr")), _parse_address(entry.get("translated"))
-    is_hidden, host_name = entry.get("hidden") is True, entry.get("hostname")
-    host_name = host_name if isinstance(host_name, str) else ""
-    return SavedLocalNode(name, incarnation, attempt, claim_time, own, translated, is_hidden, host_name)
+def _parse_local_node(entry: Any) -> SavedLocalNode | None:
+    """Return this node's own data, or None if the entry is missing or invalid. The node may then have to refute
+    messages about its last run, and change its overlay address."""
+    try:
+        fields = _read_fields(entry, nodename=str, incarnation=int, attempt=int, claimtime=int)
+        name, incarnation, attempt, claim_time = fields
+        host_name = entry.get("hostname")
+        return SavedLocalNode(
+            node_name=name,
+            incarnation=incarnation,
+            attempt=attempt,
+            claim_time=claim_time,
+            gossip_addr=_parse_address(entry.get("addr")),
+            translated_addr=_parse_address(entry.get("translated")),
+            is_hidden=entry.get("hidden") is True,
+            host_name=host_name if isinstance(host_name, str) else "",
+        )
+    except ValueError:
+        return None
 
 
 def _parse_address(value: object) -> str:
     """Return the normalised address, or "" if it is invalid, so that the rest of the entry can still be used."""
+    if not isinstance(value, str) or "%" in value:
+        return ""
     try:
-        return str(ip_address(value)) if isinstance(value, str) and "%" not in value else ""
+        return str(ip_address(value))
     except ValueError:
         return ""
 
 
 def _parse_ended_incarnation(entry: Any) -> tuple[str, int]:
-    """Raises ValueError if the entry is invalid. A replayed message could then revive the member for a few seconds."""
+    """Return the name and the last incarnation of a member that is gone. Raises ValueError if the entry is invalid,
+    and a replayed message could then revive the member for a few seconds."""
     name, incarnation = _read_fields(entry, name=str, incarnation=int)
     if not name or not 0 <= incarnation <= _U32_MAX:
         raise ValueError("the name is empty, or the incarnation is not a u32")
@@ -432,7 +528,9 @@ def _parse_ended_incarnation(entry: Any) -> tuple[str, int]:
 
 def _detect_go_format(nodes: _Json) -> MetaFormat | None:
     """Return the metadata format that the members in a Go wesher's file need, or None if it lists no members."""
-    for entry in nodes if isinstance(nodes, list) else ():
+    if not isinstance(nodes, list):
+        return None
+    for entry in nodes:
         match entry:
             case {"overlayaddr": dict()}:
                 return MetaFormat.V02
@@ -441,34 +539,43 @@ def _detect_go_format(nodes: _Json) -> MetaFormat | None:
     return None
 
 
-def _parse_keys(ours: _Json, cluster_key: bytes | None) -> ClusterKeys | None:
+def _parse_keys(extension: dict[str, _Json], cluster_key: bytes | None) -> ClusterKeys | None:
     """Return the ring, or None if it is missing or invalid, or if an operator has edited in a different cluster key.
     The cluster key is then used on its own."""
-    match ours:
-        case {"keys": list(held), "droppedkeys": list(dropped)} if len(held) + len(dropped) <= _MAX_KEYS:
-            try:
-                keys = ClusterKeys(tuple(map(_parse_held_key, held)), tuple(map(_parse_dropped_key, dropped)))
-            except (ValueError, KeyError):
-                return None
-            primary = keys.primary
-            timed = all((key.seconds_left is None) == (key is primary) for key in keys.held)
-            return keys if timed and primary.key == cluster_key else None
-    return None
+    held = extension.get("keys")
+    dropped = extension.get("droppedkeys")
+    if not isinstance(held, list) or not isinstance(dropped, list):
+        return None
+    if len(held) + len(dropped) > _MAX_KEYS:
+        return None
 
+    try:
+        keys = ClusterKeys(tuple(map(_parse_held_key, held)), tuple(map(_parse_dropped_key, dropped)))
+    except (ValueError, KeyError):
+        return None
 
-_MAX_KEYS = 100
+    primary = keys.primary
+    if primary.key != cluster_key:
+        return None
+    keys_without_timer = [key for key in keys.held if key.seconds_left is None]
+    if keys_without_timer != [primary]:  # every key but the primary must expire
+        return None
+    return keys
 
 
 def _parse_held_key(entry: Any) -> HeldKey:
-    """Raises ValueError or KeyError if the entry is invalid."""
+    """Return the key in an entry of `Keys`. Raises ValueError or KeyError if the entry is invalid."""
     key, epoch, phase, grace = _read_fields(entry, key=str, epoch=int, phase=str, grace=int)
-    left = None if entry.get("left") is None else _read_fields(entry, left=int)[0]
-    return HeldKey(_decode_base64(key) or b"", epoch, KeyPhase[phase], grace, left)
+    seconds_left = None
+    if entry.get("left") is not None:
+        (seconds_left,) = _read_fields(entry, left=int)
+    return HeldKey(_decode_base64(key) or b"", epoch, KeyPhase[phase], grace, seconds_left)
 
 
 def _parse_dropped_key(entry: Any) -> DroppedKey:
-    """Raises ValueError or KeyError if the entry is invalid."""
-    name, phase = _read_fields(entry, fingerprint=str, phase=str)
-    if not (found := _parse_fingerprint(name)):
+    """Return the key in an entry of `DroppedKeys`. Raises ValueError or KeyError if the entry is invalid."""
+    text, phase = _read_fields(entry, fingerprint=str, phase=str)
+    fingerprint = _parse_fingerprint(text)
+    if not fingerprint:
         raise ValueError("no fingerprint")
-    return DroppedKey(found, KeyPhase[phase])
+    return DroppedKey(fingerprint, KeyPhase[phase])
