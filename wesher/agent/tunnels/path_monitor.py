@@ -1,5 +1,5 @@
-"""The task that feeds paths/selection.py, which chooses each tunnel's path, with counters, addresses and candidate
-relays.
+"""The task that watches the tunnels' paths. paths/selection.py chooses each path, and this module gathers its input:
+WireGuard's counters, the peers' addresses, and the candidate relays.
 
 It also keeps a hidden node's paths open. NAT and firewalls only let a peer's packets in for a while after this node has
 sent to it. A hidden node therefore sends an empty datagram into each direct tunnel as a keepalive: periodically, after
@@ -90,6 +90,7 @@ class PathMonitor:
         self.lock = asyncio.Lock()
         self.setup_times_s = deque([0.0], maxlen=3)
         self.usage = TunnelUsage(node, gossip)
+
         self._gossip = gossip
         self._node = node
         self._local_node = local_node
@@ -97,15 +98,20 @@ class PathMonitor:
         self._known_nodes = known_nodes
         self._request_sync = request_sync
         self._addresses = MemberAddresses(node.identity, pinned.accepted_subnets)
+
+        # The peers that the helper has accepted, and their names by overlay address.
         self._peers: Mapping[str, Peer] = {}
-        self._names: dict[Address, str] = {}  # of those, by overlay address
-        self._wanted: dict[str, Peer] = {}  # the input of `choose`, from which the next six follow
+        self._names: dict[Address, str] = {}
+
+        # The peers that `choose` was given, and what follows from them, all by name.
+        self._wanted: dict[str, Peer] = {}
         self._reaches: dict[str, Reach] = {}
         self._relays: dict[str, Member] = {}
         self._suspect_relays: set[str] = set()
         self._hidden_ports: dict[str, int] = {}  # the gossip ports of `hidden_peers`
         self._hidden_neighbours: set[str] = set()  # the hidden peers that may be on this host's link
-        self._tcp_reaches: Mapping[str, Reach] = {}
+        self._tcp_reaches: Mapping[str, Reach] = {}  # replaces `_reaches` for the relays to try over TCP
+
         self._paths = Paths(
             pinned.public_key,
             partial(is_nat_endpoint, pinned),
@@ -114,13 +120,19 @@ class PathMonitor:
             node.estimate_round_trip,
         )
         self._orders: list[Callable[[], None]] = []  # changes to `_paths` that wait for the next `choose`
+
+        # The readings of WireGuard's counters.
         self._statuses: Mapping[bytes, PeerStatus] = {}
+        self._checked_at = -inf
         self._reading_wanted_at = inf
+
         self._has_read = asyncio.Event()  # these two are only ever set for an instant
         self._has_applied = asyncio.Event()
-        self._changed = asyncio.Event()
-        self._checked_at = self._keepalives_sent_at = -inf
+        self._changed = asyncio.Event()  # wakes `run`
+
+        self._keepalives_sent_at = -inf
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
+
         self._caught_up: set[str] = set()  # the relays that gossip reaches through a carrier
         self.carriers = Carriers(
             local_node,
@@ -149,56 +161,91 @@ class PathMonitor:
 
         `changes` has the wanted peer, or None, for each name that there is news about. If this node's own address has
         changed, that is all of them. Peers in `rejected_names` were refused by the helper, so can't be relays."""
-        if self._checked_at == -inf:
+        if self._checked_at == -inf:  # before the first reading: go on with the endpoints that WireGuard already has
             statuses = await self._helper.read_status()
             self._paths.adopt(statuses)
             self._act_on_counters(statuses)
-        is_node_hidden, now = self._node.identity.is_hidden, monotonic()
-        gone = [self._wanted[name].public_key for name in changes if name in self._wanted]
+
+        now = monotonic()
+        chosen = self._choose_paths(changes, rejected_names, now)
+        next_opening_at = self._paths.get_next_opening(now)
+        if next_opening_at < inf:
+            asyncio.get_running_loop().call_later(next_opening_at - now, self._request_sync)
+
+        carried = self._paths.list_carried()  # the tunnels over TCP, by public key
+        self._catch_up([peer for peer in chosen if peer.public_key in carried])
+        routed: dict[str, Peer | None] = dict.fromkeys(changes)
+        for peer in self.carriers.assign(chosen, carried):
+            routed[peer.name] = peer
+
+        relayed_names = {peer.name for peer in chosen if peer.relay_port or peer.public_key in carried}
+        self._offer_addresses(routed, relayed_names)
+        return routed
+
+    def _choose_paths(
+        self, changes: Mapping[str, Peer | None], rejected_names: Collection[str], now: float
+    ) -> list[Peer]:
+        """Record the `changes`, carry out the pending orders, and return the result of `Paths.choose`."""
+        is_node_hidden = self._node.identity.is_hidden
+        former_keys = [self._wanted[name].public_key for name in changes if name in self._wanted]
         for name, peer in changes.items():
             self._forget_peer(name)
             if peer is not None:
                 self._record_peer(peer, may_relay=name not in rejected_names)
-        former, self._tcp_reaches = self._tcp_reaches, self._allow_carriers() if is_node_hidden else {}
-        names = self._wanted.keys() & {*changes, *self._suspect_relays, *former, *self._tcp_reaches}
-        reach = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names}
+
+        former_tcp_reaches = self._tcp_reaches
+        self._tcp_reaches = self._choose_tcp_relays() if is_node_hidden else {}
         self._update_shared_ip()
         while self._orders:
-            self._orders.pop(0)()
+            order = self._orders.pop(0)
+            order()
+
+        # Suspect relays, and those to try over TCP, can change without any news about them.
+        names = self._wanted.keys() & {*changes, *self._suspect_relays, *former_tcp_reaches, *self._tcp_reaches}
         peers = [self._wanted[name] for name in names]
-        chosen = self._paths.choose(peers, reach, self._list_relays(names), now, is_hidden=is_node_hidden, gone=gone)
-        opening = self._paths.get_next_opening(now)
-        if opening < inf:
-            asyncio.get_running_loop().call_later(opening - now, self._request_sync)
-        carried = self._paths.list_carried()
-        self._catch_up([peer for peer in chosen if peer.public_key in carried])
-        routed = dict.fromkeys(changes) | {peer.name: peer for peer in self.carriers.assign(chosen, carried)}
-        self._offer_addresses(routed, {peer.name for peer in chosen if peer.relay_port or peer.public_key in carried})
-        return routed
+        reaches = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names}
+        relays = self._list_relays(names)
+        return self._paths.choose(peers, reaches, relays, now, is_hidden=is_node_hidden, gone=former_keys)
 
     def on_applied(self, active_peers: Mapping[str, Peer], names: Collection[str]) -> None:
-        """Record and log the paths in effect, and tell gossip and the relay which peers have a tunnel. Without one,
-        packets for an overlay address, which a member can choose, could reach a host on the local network.
+        """Record and log the paths that the helper has set, and tell gossip and the relay which peers have a tunnel.
 
         `names` are those that `choose` has returned, and any others that have changed in `active_peers`."""
-        before, self._peers = self._peers, active_peers
-        former = [before[name].overlay_addr for name in names if name in before]
-        peers = [active_peers[name] for name in (names if before else active_peers) if name in active_peers]
-        for address in former:
+        former_peers = self._peers
+        self._peers = active_peers
+        former_addresses = [former_peers[name].overlay_addr for name in names if name in former_peers]
+        if former_peers:
+            changed_peers = [active_peers[name] for name in names if name in active_peers]
+        else:
+            changed_peers = list(active_peers.values())
+
+        for address in former_addresses:
             del self._names[address]
-        self._names.update((peer.overlay_addr, peer.name) for peer in peers)
-        for peer in peers:
-            self._log_path(before.get(peer.name), peer)
-        if urgent := self._paths.on_applied(monotonic()):
-            asyncio.get_running_loop().call_later(URGENT_PACKET_DELAY_S, self._send_into_tunnels, urgent)
-        self._gossip.set_tunnels(self._names.keys(), self._local_node.session.address)
-        # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard may
-        # reach through one all the same.
-        clients = () if self._node.identity.is_hidden else self._paths.list_relay_clients(peers)
-        self._gossip.set_relay_clients(clients, instead_of=former if before else None)
+        for peer in changed_peers:
+            self._names[peer.overlay_addr] = peer.name
+        for peer in changed_peers:  # only now, because the log names each relay
+            self._log_path(former_peers.get(peer.name), peer)
+
+        urgent_keys = self._paths.on_applied(monotonic())
+        if urgent_keys:
+            asyncio.get_running_loop().call_later(URGENT_PACKET_DELAY_S, self._send_into_tunnels, urgent_keys)
+
+        self._update_transport(changed_peers, instead_of=former_addresses if former_peers else None)
         self._changed.set()
         self._has_applied.set()
         self._has_applied.clear()
+
+    def _update_transport(self, changed_peers: Sequence[Peer], instead_of: Sequence[Address] | None) -> None:
+        """Tell gossip and the relay which peers have a tunnel. The `changed_peers` replace the relay's clients with the
+        addresses `instead_of`, or all of them if that is None."""
+        # Without a tunnel, packets for an overlay address, which a member can choose, could reach a host on the local
+        # network.
+        self._gossip.set_tunnels(self._names.keys(), self._local_node.session.address)
+
+        # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard may
+        # reach through one all the same.
+        clients = () if self._node.identity.is_hidden else self._paths.list_relay_clients(changed_peers)
+        self._gossip.set_relay_clients(clients, instead_of=instead_of)
 
     def doubt(self, name: str) -> None:
         """Schedule a test of the tunnel to a member that may have restarted or moved."""
@@ -229,6 +276,7 @@ class PathMonitor:
         return self._paths.list_reopenable(self._peers.values(), is_hidden=self._node.identity.is_hidden)
 
     def forget_timestamp(self, public_key: bytes) -> None:
+        """Schedule a reset after which WireGuard accepts older handshakes from the peer (mesh/unanswered.py)."""
         self._orders.append(partial(self._paths.forget_timestamp, public_key))
         self._request_sync()
 
@@ -265,7 +313,8 @@ class PathMonitor:
 
     def is_carried(self, overlay_addr: Address) -> bool:
         """Return whether this node has moved the tunnel to the peer with this address to TCP."""
-        return overlay_addr in self._names and is_carried(self._peers[self._names[overlay_addr]])
+        name = self._names.get(overlay_addr)
+        return name is not None and is_carried(self._peers[name])
 
     async def punch(self, public_key: bytes, endpoint: Endpoint) -> None:
         """Move a relayed tunnel to a hidden peer's public endpoint, and wait until WireGuard has that."""
@@ -280,6 +329,7 @@ class PathMonitor:
         await self._carry_out(partial(self._paths.reset, public_key))
 
     async def _carry_out(self, order: Callable[[], None]) -> None:
+        """Queue a change to `_paths` for the next `choose`, and wait until the helper has applied the result."""
         self._orders.append(order)
         self._request_sync()
         while order in self._orders:
@@ -313,8 +363,14 @@ class PathMonitor:
         That node may be down, or may not have noticed yet that the router has a new address."""
         if any(member.endpoint.ip == outer_ip for member in self._node.members()):
             return True
-        inner_ips = (peer.working for peer in self._reaches.values() if peer.advertised not in (None, peer.working))
-        return any(ip is not None and is_same_link(ip, self._node.identity.own_ip) for ip in inner_ips)
+
+        # Failing that, look for a public node that answers on this link, at another address than it advertises.
+        for reach in self._reaches.values():
+            if reach.advertised is None or reach.working is None:
+                continue
+            if reach.working != reach.advertised and is_same_link(reach.working, self._node.identity.own_ip):
+                return True
+        return False
 
     def on_member_suspected(self, member: Member) -> None:
         """Test the member's tunnel. If it relays for this node, choose again once it has had time to refute."""
@@ -335,8 +391,10 @@ class PathMonitor:
         """Monitor the paths and keep them open, until cancelled. Raises HelperGone."""
         while True:
             due = min(self._get_next_check_time(), self._get_next_keepalive_time())
-            await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
+            timeout_s = None if due == inf else max(0.0, due - monotonic())
+            await wait_for_event(self._changed, timeout_s)
             self._changed.clear()
+
             if monotonic() >= self._get_next_check_time():
                 async with self.lock:
                     self._act_on_counters(await self._helper.read_status())
@@ -345,26 +403,41 @@ class PathMonitor:
                 self._send_keepalives()
 
     def _get_next_check_time(self) -> float:
+        """Return when WireGuard's counters are to be read next, or infinity if nothing calls for that."""
         stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
-        interval_s = HIDDEN_CHECK_INTERVAL_S if self._hidden_ports else CHECK_INTERVAL_S
-        due = min(self._checked_at + stretch * interval_s, self._paths.check_at) if self._peers else inf
-        due = -inf if self.carriers.needs_reading else min(due, self._reading_wanted_at)
-        return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
+        earliest = self._checked_at + stretch * MIN_CHECK_INTERVAL_S
+        if self.carriers.needs_reading:
+            return earliest
+
+        due = self._reading_wanted_at
+        if self._peers:
+            interval_s = HIDDEN_CHECK_INTERVAL_S if self._hidden_ports else CHECK_INTERVAL_S
+            due = min(due, self._checked_at + stretch * interval_s, self._paths.check_at)
+        return max(due, earliest)
 
     def _get_next_keepalive_time(self) -> float:
         is_needed = self._node.identity.is_hidden or self._shared_ip is not None
         return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if is_needed else inf
 
     def _record_peer(self, peer: Peer, *, may_relay: bool) -> None:
-        name, own, member = peer.name, self._node.identity, self._node.get_member(peer.name)
+        """Add a wanted peer, and note whether it needs hole punching, is a hidden neighbour, or can be a relay."""
+        name = peer.name
+        identity = self._node.identity
+        member = self._node.get_member(name)
         reach = self._find_reach(peer, member)
-        self._wanted[name], self._reaches[name] = peer, reach
-        if own.is_hidden and reach.needs_traversal:
-            self._hidden_ports[name] = (member or own).port
-        is_translated = own.local_ip is not None and not own.is_hidden
-        if is_translated and reach.advertised is None and any(is_same_link(ip, own.own_ip) for ip in reach.addresses):
+        self._wanted[name] = peer
+        self._reaches[name] = reach
+
+        if identity.is_hidden and reach.needs_traversal:
+            self._hidden_ports[name] = identity.port if member is None else member.port
+
+        is_public_behind_nat = identity.local_ip is not None and not identity.is_hidden
+        is_peer_hidden = reach.advertised is None
+        if is_public_behind_nat and is_peer_hidden and any(is_same_link(ip, identity.own_ip) for ip in reach.addresses):
             self._hidden_neighbours.add(name)
-        if may_relay and member is not None and reach.is_live and reach.advertised and _is_relay(member):
+
+        is_live_and_public = reach.is_live and not is_peer_hidden
+        if may_relay and is_live_and_public and member is not None and _is_relay(member):
             self._relays[name] = member
             if member.state is NodeState.SUSPECT:
                 self._suspect_relays.add(name)
@@ -377,26 +450,31 @@ class PathMonitor:
 
     def _update_shared_ip(self) -> None:
         """Note whether this public node may share its router with a hidden one, and reopen its paths if that's news."""
-        before, self._shared_ip = self._shared_ip, self._node.identity.endpoint.ip if self._hidden_neighbours else None
-        if self._shared_ip not in (None, before):
+        former_ip = self._shared_ip
+        self._shared_ip = self._node.identity.endpoint.ip if self._hidden_neighbours else None
+        if self._shared_ip is not None and self._shared_ip != former_ip:
             self.reopen()
 
     def _act_on_counters(self, statuses: Sequence[PeerStatus]) -> None:
         """Feed WireGuard's counters to the path logic, send the test packets it asks for, and resync if a path is due
         to change."""
         self._checked_at = monotonic()
-        is_due, tested = self._paths.observe(statuses, self._checked_at)
-        self._send_into_tunnels(tested)
+        is_change_due, keys_to_test = self._paths.observe(statuses, self._checked_at)
+        self._send_into_tunnels(keys_to_test)
         self.carriers.observe(statuses, self._checked_at)
-        if is_due:
+        if is_change_due:
             self._request_sync()
-        self._statuses, self._reading_wanted_at = {status.public_key: status for status in statuses}, inf
+
+        self._statuses = {status.public_key: status for status in statuses}
+        self._reading_wanted_at = inf
         self.usage.observe(self._peers.values(), self._statuses, self._checked_at)
         self._has_read.set()
         self._has_read.clear()
 
     def _send_into_tunnels(self, public_keys: Collection[bytes]) -> None:
-        for peer in self._peers.values() if public_keys else ():
+        if not public_keys:
+            return
+        for peer in self._peers.values():
             if peer.public_key in public_keys:
                 send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
 
@@ -405,79 +483,111 @@ class PathMonitor:
         on this host also admits the member's gossip. A Go member would log an error about it, so its datagram goes to
         the discard port."""
         for member in self._node.get_live_others():
-            meta, peer = decode_or_none(member.meta), self._peers.get(member.name)
-            if meta is not None and peer is not None and (Path.of(peer).is_direct or is_carried(peer)):
+            meta = decode_or_none(member.meta)
+            peer = self._peers.get(member.name)
+            if meta is None or peer is None:
+                continue
+            if Path.of(peer).is_direct or is_carried(peer):
                 port = DISCARD_PORT if meta.claim is None else member.port
                 self._gossip.send(Endpoint(meta.overlay_addr, port), b"")
 
     def _find_reach(self, peer: Peer, member: Member | None) -> Reach:
-        """Return how a peer can be reached, according to gossip or, for a retained peer, to the state file."""
-        saved = self._known_nodes.get(peer.name)
+        """Return how a peer can be reached, according to gossip or, for a retained peer, to the state file. If neither
+        knows the peer, only its current endpoint is left."""
         if member is not None:
-            advertised, metadata = member.endpoint.ip, member.meta
-        elif saved is not None:
-            advertised, metadata = ip_address(saved.gossip_addr), saved.meta or b""
-        else:
-            is_direct = Path.of(peer).is_direct
-            return Reach([peer.endpoint], peer.endpoint) if is_direct else Reach()
-        meta, is_peer_hidden = decode_or_none(metadata), is_hidden(advertised, metadata)
-        addresses = self._list_addresses(peer.name, advertised, metadata)
-        working = self._node.working_addresses.get(peer.name)
-        own = (meta.local_addr if is_peer_hidden else advertised, meta.alternate_addr) if meta else ()
+            return self._make_reach(peer.name, member.endpoint.ip, member.meta, is_live=member.is_live)
+
+        saved = self._known_nodes.get(peer.name)
+        if saved is not None:
+            return self._make_reach(peer.name, ip_address(saved.gossip_addr), saved.meta or b"", is_live=False)
+
+        if Path.of(peer).is_direct:
+            return Reach(addresses=[peer.endpoint], advertised=peer.endpoint)
+        return Reach()
+
+    def _make_reach(self, name: str, advertised: Address, metadata: bytes, *, is_live: bool) -> Reach:
+        """Return how to reach the node that advertises this gossip address and this metadata."""
+        meta = decode_or_none(metadata)
+        is_peer_hidden = is_hidden(advertised, metadata)
+        addresses = self._list_addresses(name, advertised, metadata)
+        working = self._node.working_addresses.get(name)
+
+        ip_versions: set[int] = set()
+        if meta is not None:
+            main_ip = meta.local_addr if is_peer_hidden else advertised
+            ip_versions = {ip.version for ip in (main_ip, meta.alternate_addr) if ip is not None}
+
         return Reach(
-            addresses,
-            None if is_peer_hidden else advertised,
-            working if working in addresses else None,
-            {ip.version for ip in own if ip is not None},
-            is_live=member is not None and member.is_live,
+            addresses=addresses,
+            advertised=None if is_peer_hidden else advertised,
+            working=working if working in addresses else None,
+            ip_versions=ip_versions,
+            is_live=is_live,
             is_go_node=meta is None or meta.claim is None,
-            is_certified=needs_certificate(self._local_node.session.pinned, peer.name),
+            is_certified=needs_certificate(self._local_node.session.pinned, name),
         )
 
-    def _allow_carriers(self) -> dict[str, Reach]:
-        """Return the reach of the relays that are worth trying over TCP, with their addresses for that. One whose
-        port is named in --join comes first, because that may be the only port that this network lets out."""
-        named, carried, reach = self._gossip.dialler.other_ports, self._paths.list_carried(), self._reaches
+    def _choose_tcp_relays(self) -> dict[str, Reach]:
+        """Return the relays that are worth trying over TCP, by name. Each one's reach has its addresses for that."""
+        join_ips = self._gossip.dialler.other_ports  # the addresses for which --join names a port
+        candidates: dict[str, list[Address]] = {}
+        for name, reach in self._reaches.items():
+            if reach.advertised and self._accepts_carriers(name):
+                addresses = _list_tcp_addresses(reach, join_ips)
+                if addresses:
+                    candidates[name] = addresses
+
+        has_udp = any(reach.advertised and reach.working for reach in self._reaches.values())
+        return {
+            name: self._reaches[name]._replace(tcp_addresses=candidates[name], prefers_tcp=not has_udp)
+            for name in self._select_best_tcp_relays(candidates, join_ips)
+        }
+
+    def _select_best_tcp_relays(
+        self, candidates: Mapping[str, Sequence[Address]], join_ips: Collection[Address]
+    ) -> list[str]:
+        """Return the names of the best MAX_CARRIED_RELAYS `candidates`, each of which comes with its addresses."""
+        carried_keys = self._paths.list_carried()
         own_key = int.from_bytes(self._local_node.session.pinned.public_key)
 
-        def list_addresses(name: str) -> list[Address]:
-            found = reach[name]
-            outside = (ip for ip in found.addresses if ip in named or ip == found.advertised or not is_private(ip))
-            return sorted(outside, key=lambda ip: (ip not in named, is_private(ip)))
+        def rank(name: str) -> tuple[bool, bool, bool, bool, int]:
+            best_address = candidates[name][0]
+            public_key = self._wanted[name].public_key
+            return (  # the lowest is the best
+                best_address not in join_ips,  # the port in --join may be the only one that this network lets out
+                not self._reaches[name].is_live,
+                public_key not in carried_keys,
+                is_private(best_address),
+                own_key ^ int.from_bytes(public_key),  # so that hidden nodes don't all pick the same relays
+            )
 
-        def rank(peer: Peer) -> tuple[bool, bool, bool, bool, int]:
-            best, key = addresses[peer.name][0], peer.public_key
-            spread = own_key ^ int.from_bytes(key)  # so that hidden nodes don't all pick the same relays
-            return best not in named, not reach[peer.name].is_live, key not in carried, is_private(best), spread
-
-        relays = [self._wanted[name] for name in reach if reach[name].advertised and self._accepts_carriers(name)]
-        addresses = {peer.name: list_addresses(peer.name) for peer in relays}
-        best = heapq.nsmallest(MAX_CARRIED_RELAYS, (peer for peer in relays if addresses[peer.name]), key=rank)
-        lacks_udp = not any(one.advertised and one.working for one in reach.values())
-        return {
-            peer.name: reach[peer.name]._replace(tcp_addresses=addresses[peer.name], prefers_tcp=lacks_udp)
-            for peer in best
-        }
+        return heapq.nsmallest(MAX_CARRIED_RELAYS, candidates, key=rank)
 
     def _catch_up(self, carried: Iterable[Peer]) -> None:
         """Do a push/pull with each relay once gossip gets through its carrier. Until then, all datagrams were lost."""
         working = self._node.working_addresses
         reached = {peer.name for peer in carried if working.get(peer.name) == peer.overlay_addr}
-        for member in filter(None, map(self._node.get_member, sorted(reached - self._caught_up))):
-            self._node.join([member.endpoint], monotonic())
+        for name in sorted(reached - self._caught_up):
+            member = self._node.get_member(name)
+            if member is not None:
+                self._node.join([member.endpoint], monotonic())
         self._caught_up = reached
 
     def _accepts_carriers(self, name: str) -> bool:
         node = self._node.get_member(name) or self._known_nodes.get(name)
-        meta = None if node is None else decode_or_none(node.meta)
+        if node is None:
+            return False
+        meta = decode_or_none(node.meta)
         return meta is not None and meta.accepts_carriers
 
     def _list_addresses(self, name: str, advertised: Address, metadata: bytes) -> list[Address]:
+        """Return the addresses outside the overlay at which a node may be reached, the best first."""
         saved = self._known_nodes.get(name)
         proven = None if saved is None or is_hidden(advertised, metadata) else saved.proven_ip
         return self._addresses.list(advertised, metadata, proven)
 
     def _offer_addresses(self, names: Iterable[str], relayed: Collection[str]) -> None:
+        """Tell gossip at which addresses to look for each of these members."""
         self._node.set_addresses({name: self._list_candidates(name, is_relayed=name in relayed) for name in names})
         self._gossip.process_output()
 
@@ -487,7 +597,9 @@ class PathMonitor:
         member = self._node.get_member(name)
         if member is None or not member.is_live or name == self._node.identity.name:
             return []
-        advertised, overlay = member.endpoint.ip, read_overlay_addr(member.meta)
+
+        advertised = member.endpoint.ip
+        overlay = read_overlay_addr(member.meta)
         addresses = self._list_addresses(name, advertised, member.meta)
         if overlay is not None and (overlay == advertised or is_relayed):
             addresses.append(overlay)
@@ -496,28 +608,50 @@ class PathMonitor:
     def _list_relays(self, names: Iterable[str]) -> list[RelayPeer]:
         """Return the relays among `names`. One that has long been suspect only counts if all others have too."""
         avoided = {name for name in self._suspect_relays if _is_long_suspect(self._relays[name])}
-        has_others = len(avoided) < len(self._relays)
-        return [self._describe_relay(n) for n in names if n in self._relays and not (has_others and n in avoided)]
+        if len(avoided) == len(self._relays):
+            avoided.clear()
+        return [self._describe_relay(name) for name in names if name in self._relays and name not in avoided]
 
     def _describe_relay(self, name: str) -> RelayPeer:
-        peer, port = self._wanted[name], self._relays[name].port
-        return RelayPeer(peer.public_key, Path(peer.overlay_addr, port), self._reaches[name].ip_versions)
+        peer = self._wanted[name]
+        path = Path(peer.overlay_addr, relay_port=self._relays[name].port)
+        return RelayPeer(peer.public_key, path, self._reaches[name].ip_versions)
 
     def _rank_relay(self, name: str) -> tuple[bool, float, bool, str]:
-        """The best relays are those that respond directly, and then those with the shortest round-trip time."""
+        """Return a relay's sort key. The best relays, with the lowest keys, are those that respond directly, and then
+        those with the shortest round-trip time."""
         round_trip = self._node.round_trips.get(name, inf)
         return self._reaches[name].working is None, round_trip, is_private(self._relays[name].endpoint.ip), name
 
     def _log_path(self, old: Peer | None, peer: Peer) -> None:
         """Log a tunnel that has moved. First paths and resets are routine, so they are logged at debug level."""
-        if peer is old:
+        if peer is old or peer.endpoint == LEARNED:
             return
+        if _has_punched_path(peer) or (old is not None and _has_punched_path(old)):
+            return  # hole_punching.py logs those
+
         has_moved = old is not None and (old.endpoint, old.relay_port) != (peer.endpoint, peer.relay_port)
-        is_traversal = any(one and one.nat_port and not is_carried(one) for one in (peer, old))  # see hole_punching.py
-        if peer.endpoint != LEARNED and not is_traversal and (has_moved or old is None or peer.is_reset):
-            path = f"relay {self._names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
-            path = "TCP" if is_carried(peer) else path
-            log.log(logging.INFO if has_moved else logging.DEBUG, "tunnel to %a: trying %s", peer.name, path)
+        if has_moved or old is None or peer.is_reset:
+            level = logging.INFO if has_moved else logging.DEBUG
+            log.log(level, "tunnel to %a: trying %s", peer.name, self._describe_path(peer))
+
+    def _describe_path(self, peer: Peer) -> str | Address:
+        if is_carried(peer):
+            return "TCP"
+        if peer.relay_port:
+            return f"relay {self._names.get(peer.endpoint)!a}"
+        return peer.endpoint
+
+
+def _has_punched_path(peer: Peer) -> bool:
+    return peer.nat_port != 0 and not is_carried(peer)
+
+
+def _list_tcp_addresses(reach: Reach, join_ips: Collection[Address]) -> list[Address]:
+    """Return the addresses at which to try a relay over TCP: first those in `join_ips`, then the public ones, and then
+    the advertised one if it is private."""
+    addresses = [ip for ip in reach.addresses if ip in join_ips or ip == reach.advertised or not is_private(ip)]
+    return sorted(addresses, key=lambda ip: (ip not in join_ips, is_private(ip)))
 
 
 def _is_relay(member: Member) -> bool:
