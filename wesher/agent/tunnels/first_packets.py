@@ -48,20 +48,27 @@ def schedule_first_packets(
     """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions. The
     delays grow with `peer_count`, the total number of peers. `is_working` takes a public key."""
 
-    def schedule(peer: Peer, max_jitter_s: float) -> None:
-        is_lower = local_node.session.pinned.public_key < peer.public_key
-        delay = LOWER_KEY_PACKET_DELAY_S if is_lower else HIGHER_KEY_PACKET_DELAY_S
-        delay += random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret
-        asyncio.get_running_loop().call_later(delay, send, peer)
-
     def send(peer: Peer) -> None:
         if not is_working(peer.public_key):  # a needless packet and its answer would count as demand for a direct path
             send_into_tunnel(peer.overlay_addr, local_node.session.address)  # which may have changed meanwhile
 
+    loop = asyncio.get_running_loop()
+    own_key = local_node.session.pinned.public_key
     for peer in new_peers:
-        schedule(peer, FIRST_PACKET_SPREAD_PER_PEER_S * peer_count)
+        max_jitter_s = FIRST_PACKET_SPREAD_PER_PEER_S * peer_count
+        loop.call_later(_draw_delay(own_key, peer, max_jitter_s), send, peer)
+
     for peer in reset_peers:
-        schedule(peer, min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S) if peer.relay_port else 0.0)
+        max_jitter_s = 0.0
+        if peer.relay_port:
+            max_jitter_s = min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S)
+        loop.call_later(_draw_delay(own_key, peer, max_jitter_s), send, peer)
+
+
+def _draw_delay(own_key: bytes, peer: Peer, max_jitter_s: float) -> float:
+    """Return the seconds until the first packet to `peer`: this end's pause, plus a random jitter."""
+    pause_s = LOWER_KEY_PACKET_DELAY_S if own_key < peer.public_key else HIGHER_KEY_PACKET_DELAY_S
+    return pause_s + random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret
 
 
 def send_into_tunnel(to: Address, own_addr: Address) -> bool:

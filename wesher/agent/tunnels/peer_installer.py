@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 
 from privhelper.protocol import MAX_PEER_RECORDS, Peer
 from privhelper.rules import PeerVerdict
@@ -16,8 +16,10 @@ log = logging.getLogger("agent")
 
 
 class PeerInstaller:
-    """Its methods must not run at the same time, and raise HelperGone. `on_repaired` is called when an audit has found
-    that another program was at work, or a loop."""
+    """Sends the helper the requests that turn its peers into the wanted ones.
+
+    The methods must not run at the same time, and raise HelperGone if the connection is lost. `on_repaired` is called
+    when an audit has found peers that another program has changed, or a tunnel that is routed through itself."""
 
     def __init__(self, helper: HelperClient, session: HelperSession, on_repaired: Callable[[], None]) -> None:
         self._helper = helper
@@ -31,23 +33,29 @@ class PeerInstaller:
     async def install(self, wanted: Sequence[Peer]) -> list[PeerVerdict]:
         """Send what has changed and what was refused before, and return the verdict on each of `wanted`. If requests
         fail, the others are still sent, and the first HelperRefused is raised."""
-        installed = self._installed
-        failures: list[HelperRefused] = []
         if self._is_listing_stale:
             await self.notice_drops()
+
         statuses: Statuses = {}
-        if installed.needs_statuses(wanted):
+        if self._installed.needs_statuses(wanted):
             with suppress(HelperRefused):  # the next audit makes up for it
                 statuses = await self._helper.read_counters()
-                installed.review_endpoints(wanted, statuses)
-        for key in installed.list_unwanted(wanted):
-            with self._collecting(failures, key):
+                self._installed.review_endpoints(wanted, statuses)
+
+        failures: list[HelperRefused] = []
+        for key in self._installed.list_unwanted(wanted):
+            try:
                 await self._drop(key)
+            except HelperRefused as refusal:
+                failures.append(refusal)
+                self._on_request_failed([key])
 
         verdicts: dict[bytes, PeerVerdict] = {}
-        changed = installed.list_changed(wanted)
+        changed = self._installed.list_changed(wanted)
         for start in range(0, len(changed), MAX_PEER_RECORDS):
-            verdicts |= await self._set(changed[start : start + MAX_PEER_RECORDS], statuses, failures)
+            batch = changed[start : start + MAX_PEER_RECORDS]
+            verdicts |= await self._set(batch, statuses, failures)
+
         if failures:
             raise failures[0]
         return [verdicts.get(peer.public_key, PeerVerdict.ACCEPTED) for peer in wanted]
@@ -60,44 +68,55 @@ class PeerInstaller:
     async def audit(self) -> bool:
         """Remove what WireGuard shouldn't have, and return whether the next `install` has something to put right."""
         with suppress(HelperRefused):  # the next audit tries again
-            found = self._installed.audit(await self._helper.read_counters())
-            if found.labels:
-                log.warning("repaired: %s", ", ".join(found.labels))
+            findings = self._installed.audit(await self._helper.read_counters())
+            if findings.labels:
+                log.warning("repaired: %s", ", ".join(findings.labels))
                 self._on_repaired()
-            for key in sorted(found.foreign):
+            for key in sorted(findings.foreign):
                 await self._drop(key)
-            return bool(found.looping or found.damaged or found.astray)
+            return bool(findings.looping or findings.damaged or findings.astray)
         return False
 
     async def _set(
         self, peers: Sequence[Peer], statuses: Statuses, failures: list[HelperRefused]
     ) -> dict[bytes, PeerVerdict]:
-        """Return the verdicts by public key. If the request fails, each peer gets one of its own, so that a single bad
-        one can't hold up the others."""
-        installed, keys = self._installed, [peer.public_key for peer in peers]
-        with self._collecting(failures if len(peers) == 1 else [], *keys):
-            verdicts = await self._helper.set_peers(*(installed.prepare(peer, statuses) for peer in peers))
-            for peer, verdict in zip(peers, verdicts, strict=True):
-                if verdict is PeerVerdict.ACCEPTED:
-                    installed.on_set(peer)
-                else:
-                    installed.on_dropped(peer.public_key)
-            return dict(zip(keys, verdicts, strict=True))
-        found: dict[bytes, PeerVerdict] = {}
-        for peer in peers if len(peers) > 1 else ():
-            found |= await self._set([peer], statuses, failures)
-        return found
+        """Set the peers, and return the verdicts by public key.
+
+        If the request fails, each peer gets one of its own, so that a single bad one can't hold up the others. A peer
+        that fails even then has no verdict, and its error is added to `failures`."""
+        try:
+            return await self._set_in_one_request(peers, statuses)
+        except HelperRefused as refusal:
+            self._on_request_failed(peer.public_key for peer in peers)
+            if len(peers) == 1:
+                failures.append(refusal)
+                return {}
+
+        verdicts: dict[bytes, PeerVerdict] = {}
+        for peer in peers:
+            verdicts |= await self._set([peer], statuses, failures)
+        return verdicts
+
+    async def _set_in_one_request(self, peers: Sequence[Peer], statuses: Statuses) -> dict[bytes, PeerVerdict]:
+        """Set the peers, record which ones the helper has accepted, and return the verdicts by public key."""
+        prepared_peers = [self._installed.prepare(peer, statuses) for peer in peers]
+        verdicts = await self._helper.set_peers(*prepared_peers)
+
+        verdicts_by_key = {}
+        for peer, verdict in zip(peers, verdicts, strict=True):
+            verdicts_by_key[peer.public_key] = verdict
+            if verdict is PeerVerdict.ACCEPTED:
+                self._installed.on_set(peer)
+            else:
+                self._installed.on_dropped(peer.public_key)
+        return verdicts_by_key
 
     async def _drop(self, key: bytes) -> None:
         await self._helper.drop_peer(key)
         self._installed.on_dropped(key)
 
-    @contextmanager
-    def _collecting(self, failures: list[HelperRefused], *keys: bytes) -> Iterator[None]:
-        try:
-            yield
-        except HelperRefused as refusal:
-            failures.append(refusal)
-            for key in keys:
-                self._installed.on_failed(key)
-            self._is_listing_stale = True
+    def _on_request_failed(self, keys: Iterable[bytes]) -> None:
+        """Note that the state of these peers is unknown, because the helper may have carried out part of a request."""
+        for key in keys:
+            self._installed.on_failed(key)
+        self._is_listing_stale = True

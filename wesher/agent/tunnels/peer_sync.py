@@ -3,8 +3,9 @@
 Changes are coalesced: a hundred joins that arrive while one set is being installed cause just one more. A slow helper
 delays peers, but never probes.
 
-Each step is given only the names that there is news about, and adds those that it finds affected. Now and then all
-names are passed, which catches what nothing reports, such as a new route on this host, and would undo any drift."""
+A sync selects the peers, chooses their paths, assigns the subnets, and installs the result. Each step is given only the
+names that there is news about, and adds those that it finds affected. Now and then a *full sync* passes all names. That
+catches changes that nothing reports, such as a new route on this host, and would undo any drift."""
 
 from __future__ import annotations
 
@@ -67,6 +68,9 @@ CPU time in any mesh. Every push/pull is an occasion for one."""
 MAX_OVERLAPS: Final = 8
 """The most networks that are reported for overlapping the mesh. A stranger on the LAN can advertise thousands."""
 
+_Change = tuple[Peer | None, Peer | None]
+"""The active peer of some name as it was, and as it is now. None means that the name has no peer."""
+
 log = logging.getLogger("agent")
 
 
@@ -97,18 +101,26 @@ class PeerSync:
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
         self.path_monitor = PathMonitor(node, local_node, helper, gossip, known_nodes, self.request_sync)
         self.gateways = gateways
+
         self._helper = helper
         self._installer = PeerInstaller(helper, local_node.session, self.path_monitor.reopen)
         self._node = node
         self._local_node = local_node
         self._known_nodes = known_nodes
         self._retention = retention
-        # `wesher join` saves its contacts without metadata. This host has never had a tunnel to those.
-        saved_names = (one.name for one in known_nodes.nodes if one.meta is not None)
+        self._log_limit = LogRateLimit()
+
+        # The names in the hosts file. `wesher join` saves its contacts without metadata, and this host has never had a
+        # tunnel to those, so their names still count as new.
+        saved_names = (saved.name for saved in known_nodes.nodes if saved.meta is not None)
         written_names = (peer.name for peer in self.active_peers.values() if not peer.is_name_deferred)
         self._new_names = NewNames((*saved_names, *written_names))
         self._names_written = asyncio.Event()
         self._names_written.set()
+        self._is_hosts_file_replaced = False
+        self._forgotten_names: set[str] = set()  # which the helper is still to release
+
+        # Selecting the peers.
         self._retained_peers: tuple[Peer, ...] = ()
         self._doubted = DoubtedPeers(node.get_lag)
         self._changed_names = node.watch_members()
@@ -117,38 +129,43 @@ class PeerSync:
         self._marked_names: set[str] = set()  # of the gateways in use, and of the peers whose name is deferred
         self._own_addresses: object = None  # as of the last sync of all names
         self._full_sync_at = -inf
-        self._must_resend = True
         self._keys_with_handshake: frozenset[bytes] = frozenset()
         self._handshakes_read_at = -inf
+
+        # What the helper has reported.
         self._rejected_names: frozenset[str] = frozenset()
         self._helper_refusals: tuple[Refusal, ...] = ()
-        self._log_limit = LogRateLimit()
+        self._lans: Sequence[Network] = ()
+
+        # What the tasks wait for. Both events start out set, so that `run` and `watch_helper` begin at once.
+        self._must_resend = True
         self._changed = asyncio.Event()
         self._changed.set()
         self._helper_changed = asyncio.Event()
         self._helper_changed.set()
         self._audit_at = monotonic() + AUDIT_INTERVAL_S
-        self._is_hosts_file_replaced = False
-        self._forgotten_names: set[str] = set()  # which the helper is still to release
-        self._lans: Sequence[Network] = ()
 
     @property
     def problems(self) -> list[str]:
         """The encoded faults from the last attempt to set the peers and write the hosts file, and for the networks
         from DHCP or a router that cover peers' addresses."""
-        found = [
-            Fault.HOSTS_NOT_WRITTEN.encode(failure.errno)
-            if failure.op is Op.WRITE_HOSTS
-            else Fault.KERNEL_REFUSED.encode(failure.op.name.lower(), failure.errno)
-            for failure in self.failures
-        ]
+        faults = []
+        for failure in self.failures:
+            if failure.op is Op.WRITE_HOSTS:
+                faults.append(Fault.HOSTS_NOT_WRITTEN.encode(failure.errno))
+            else:
+                faults.append(Fault.KERNEL_REFUSED.encode(failure.op.name.lower(), failure.errno))
+
         pinned = self._local_node.session.pinned
         if self._is_hosts_file_replaced:
-            found.append(Fault.HOSTS_REPLACED.encode())
+            faults.append(Fault.HOSTS_REPLACED.encode())
         if pinned.etc_hosts and not pinned.has_hosts_file:
-            found.append(Fault.HOSTS_NOT_OPENED.encode())
-        overlaps = _select_occupied(self._lans, [peer.overlay_addr for peer in self.active_peers.values()])
-        return found + [Fault.NETWORK_OVERLAPS.encode(network) for network in overlaps[:MAX_OVERLAPS]]
+            faults.append(Fault.HOSTS_NOT_OPENED.encode())
+
+        peer_addresses = [peer.overlay_addr for peer in self.active_peers.values()]
+        overlaps = _select_occupied(self._lans, peer_addresses)
+        faults += [Fault.NETWORK_OVERLAPS.encode(network) for network in overlaps[:MAX_OVERLAPS]]
+        return faults
 
     @property
     def retained(self) -> list[Peer]:
@@ -171,6 +188,7 @@ class PeerSync:
         self._helper_changed.set()
 
     def on_interface_repaired(self) -> None:
+        """Audit and resend all peers, because the helper has had to repair the WireGuard interface."""
         self.path_monitor.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
         self._audit_at = self._full_sync_at = -inf
         self._helper_changed.set()
@@ -178,8 +196,8 @@ class PeerSync:
 
     def release_name(self, name: str) -> None:
         """Have the helper release a forgotten node's name once it has no tunnel. It does so only without an owner."""
-        is_written = name in self.active_peers or name in self.names or not self.synced.is_set()
-        if is_written and not self._local_node.session.pinned.owners:
+        may_be_written = name in self.active_peers or name in self.names or not self.synced.is_set()
+        if may_be_written and not self._local_node.session.pinned.owners:
             self._forgotten_names.add(name)
         self.request_sync()
 
@@ -214,22 +232,27 @@ class PeerSync:
         """Return whether installing the same peers again might have a different outcome."""
         is_audit_due = monotonic() >= self._audit_at
         if is_audit_due:
-            self._audit_at = monotonic() + AUDIT_INTERVAL_S * max(1.0, len(self.active_peers) / PEERS_PER_AUDIT)
+            stretch = max(1.0, len(self.active_peers) / PEERS_PER_AUDIT)
+            self._audit_at = monotonic() + AUDIT_INTERVAL_S * stretch
         self._lans = await self._helper.read_lans()
-        differences = (
-            await self._installer.notice_drops(),
-            is_audit_due and await self._installer.audit(),
-            await self._helper.read_names() != self.names,
-            any(refusal.peer_reason for refusal in self._helper_refusals),
-        )
-        return any(differences)
+
+        # Each check runs whatever the others have found, because the first two also update the installer.
+        has_dropped_peers = await self._installer.notice_drops()
+        needs_repair = is_audit_due and await self._installer.audit()
+        have_names_changed = await self._helper.read_names() != self.names
+        has_refused_peers = any(refusal.peer_reason for refusal in self._helper_refusals)
+        return has_dropped_peers or needs_repair or have_names_changed or has_refused_peers
 
     async def watch_counters(self) -> None:
-        """Have each deferred name written as soon as its tunnel works, and each doubted peer removed as soon as its
-        tunnel doesn't, until cancelled."""
+        """Act on each reading of WireGuard's counters, until cancelled.
+
+        A deferred name (mesh/new_names.py) is written as soon as its tunnel works, and a doubted peer
+        (mesh/doubted_peers.py) is removed as soon as its tunnel doesn't."""
         while True:
-            statuses = await self.path_monitor.read_counters(within_s=TEST_INTERVAL_S if self._doubted.peers else inf)
-            self._release_names(statuses)
+            within_s = TEST_INTERVAL_S if self._doubted.peers else inf
+            statuses = await self.path_monitor.read_counters(within_s=within_s)
+            self._end_deferrals(statuses)
+
             if self._doubted.observe(statuses, monotonic()):
                 self.request_sync()
             for peer in self._doubted.peers:
@@ -239,11 +262,12 @@ class PeerSync:
         """Return what WireGuard reports about each peer, once the names of those with a handshake are written. Whoever
         has seen in `wesher status` that a tunnel works can then use its name. Raises HelperGone."""
         statuses = await self._helper.read_status()
-        self._release_names({status.public_key: status for status in statuses})
+        self._end_deferrals({status.public_key: status for status in statuses})
         await wait_for_event(self._names_written, MAX_NAME_WAIT_S)
         return statuses
 
-    def _release_names(self, statuses: Mapping[bytes, PeerStatus]) -> None:
+    def _end_deferrals(self, statuses: Mapping[bytes, PeerStatus]) -> None:
+        """Stop deferring the names whose tunnels have had a handshake, and request a sync that writes them."""
         if self._new_names.observe(statuses):
             self._names_written.clear()
             self.request_sync()
@@ -258,59 +282,63 @@ class PeerSync:
             times.append(self._handshakes_read_at + CONTEST_CHECK_INTERVAL_S)
         if self._selector.is_over_limit:
             times.append(monotonic() + CAPACITY_CHECK_INTERVAL_S)
-        return max(0.05, min(times) - monotonic()) if times else None
+
+        if not times:
+            return None
+        return max(0.05, min(times) - monotonic())
 
     async def _sync(self) -> None:
         """Choose the peers, their paths and gateways, and apply them unless the helper has them already."""
         began_at = monotonic()
-        forgotten = set(self._forgotten_names)  # any that come later may still be among these peers
-        must_resend, self._must_resend = self._must_resend, False
-        before = self.active_peers
-        routed = await self.path_monitor.choose(await self._select_with_handshakes(), self._rejected_names)
-        if self._update_wanted(routed) or must_resend or forgotten:
-            await self._apply(forgotten, must_write_hosts=must_resend)
+        former_peers = self.active_peers
+        forgotten_names = set(self._forgotten_names)  # a copy: any that come later may still be among these peers
+        must_resend = self._must_resend
+        self._must_resend = False
+
+        selected = await self._select_with_handshakes()
+        routed = await self.path_monitor.choose(selected, self._rejected_names)
+        has_news = self._update_wanted(routed)
+
+        if has_news or must_resend or forgotten_names:
+            await self._apply(forgotten_names, must_write_hosts=must_resend)
             self.path_monitor.setup_times_s.append(monotonic() - began_at)
             if self.failures:
                 self._must_resend = True
             else:
                 self.synced.set()
-                self._forgotten_names -= forgotten
-        self.path_monitor.on_applied(
-            self.active_peers, sorted({*routed, *_list_differences(before, self.active_peers)})
-        )
-        # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
-        kept = {peer.name for peer in self._retained_peers}
-        self._record_refusals(
-            (*self._selector.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
-        )
+                self._forgotten_names -= forgotten_names
+
+        changed_names = {*routed, *_list_differences(former_peers, self.active_peers)}
+        self.path_monitor.on_applied(self.active_peers, sorted(changed_names))
+        self._record_refusals()
 
     async def _select_with_handshakes(self) -> dict[str, Peer | None]:
         """Select the wanted peers. If an address is contested and the known handshakes are stale, reread them and
         select again."""
         changes = self._select_peers()
         if self._selector.is_contested and monotonic() - self._handshakes_read_at >= CONTEST_CHECK_INTERVAL_S:
-            tunnels = await self._helper.read_status()
+            statuses = await self._helper.read_status()
             self._handshakes_read_at = monotonic()
-            self._keys_with_handshake = frozenset(t.public_key for t in tunnels if _is_recent(t.last_handshake))
+            self._keys_with_handshake = frozenset(
+                status.public_key for status in statuses if _is_recent(status.last_handshake)
+            )
             changes |= self._select_peers()
         return changes
 
     def _select_peers(self) -> dict[str, Peer | None]:
-        """Update which absent members are retained, and return the changes as `PeerSelector.select` does."""
-        node, ownership, now = self._node, self._local_node.ownership, monotonic()
-        own_addresses = node.identity.addr, node.identity.local_ip, node.identity.is_hidden
+        """Return the wanted peer, or None, for each name whose outcome may have changed since the last call."""
+        now = monotonic()
+        identity = self._node.identity
+        own_addresses = identity.addr, identity.local_ip, identity.is_hidden
         if now >= self._full_sync_at or own_addresses != self._own_addresses:
             self._selector.start_over()
             self._own_addresses = own_addresses
-            self._full_sync_at = now + FULL_SYNC_INTERVAL_PER_MEMBER_S * len(node.members())
-        members = [*node.get_gone(), *filter(None, map(node.get_member, self._retention.list_names()))]
-        retained = self._retention.update(members, self.active_peers, now)
-        retained += self._find_doubted_peers({peer.name for peer in retained})
-        retained = tuple(peer for peer in retained if not (ownership.is_displaced(peer) or ownership.has_expired(peer)))
-        self._retained_peers = () if ownership.is_revoked else retained  # nobody answers a revoked node
+            self._full_sync_at = now + FULL_SYNC_INTERVAL_PER_MEMBER_S * len(self._node.members())
+
+        self._update_retained_peers(now)
         changes = self._selector.select(
             self._changed_names,
-            self._local_node.session.build_policy(ownership.revoked),
+            self._local_node.session.build_policy(self._local_node.ownership.revoked),
             self.active_peers,
             self._retained_peers,
             self._keys_with_handshake,
@@ -319,80 +347,154 @@ class PeerSync:
         self._changed_names.clear()
         return changes
 
+    def _update_retained_peers(self, now: float) -> None:
+        """Decide which peers keep their tunnel although their member isn't live."""
+        members = list(self._node.get_gone())
+        for name in self._retention.list_names():
+            member = self._node.get_member(name)
+            if member is not None:
+                members.append(member)
+
+        peers = self._retention.update(members, self.active_peers, now)
+        peers += self._find_doubted_peers({peer.name for peer in peers})
+
+        ownership = self._local_node.ownership
+        admitted_peers = tuple(
+            peer for peer in peers if not (ownership.is_displaced(peer) or ownership.has_expired(peer))
+        )
+        self._retained_peers = () if ownership.is_revoked else admitted_peers  # nobody answers a revoked node
+
     def _find_doubted_peers(self, retained_names: Set[str]) -> tuple[Peer, ...]:
-        """Return the certified peers with a working tunnel that would otherwise go on the word of gossip alone."""
-        pinned, was_testing = self._local_node.session.pinned, bool(self._doubted.peers)
-        names = {*self._changed_names, *(peer.name for peer in self._retained_peers), *self._doubted.names}
-        given_up = [
-            self.active_peers[name]
-            for name in sorted(names - retained_names)
-            if name in self.active_peers and needs_certificate(pinned, name)
-            if not ((member := self._node.get_member(name)) and member.is_live)
-        ]
-        self._doubted.update([peer for peer in given_up if self.path_monitor.is_working(peer.public_key)])
+        """Return the peers that keep their tunnel only because it still works, and start testing them. They have a
+        certificate, so gossip alone can't remove them (mesh/doubted_peers.py). `retained_names` are kept anyway."""
+        pinned = self._local_node.session.pinned
+        formerly_retained_names = (peer.name for peer in self._retained_peers)
+        names = {*self._changed_names, *formerly_retained_names, *self._doubted.names} - retained_names
+
+        doubted_peers = []
+        for name in sorted(names):
+            peer = self.active_peers.get(name)
+            if peer is None or not needs_certificate(pinned, name):
+                continue
+            member = self._node.get_member(name)
+            is_live = member is not None and member.is_live
+            if not is_live and self.path_monitor.is_working(peer.public_key):
+                doubted_peers.append(peer)
+
+        was_testing = bool(self._doubted.peers)
+        self._doubted.update(doubted_peers)
         if self._doubted.peers and not was_testing:
             self.path_monitor.request_reading()
         return tuple(self._doubted.peers)
 
     def _update_wanted(self, routed: Mapping[str, Peer | None]) -> bool:
-        """Take over the `routed` peers, assign the subnets and defer new names. Return whether that is any news for the
-        helper. A peer that hasn't changed remains the same object, which makes it cheap to compare."""
-        wanted = self._wanted
-        before = {name: wanted.pop(name, None) for name in routed}
-        wanted.update((name, peer) for name, peer in routed.items() if peer is not None)
-        subnets = self.gateways.choose(wanted, self.active_peers, self._rejected_names)
-        deferred: set[str] = set()
-        if self._local_node.session.pinned.etc_hosts:
-            deferred = self._new_names.defer(wanted, self._known_nodes.get, monotonic()) | self._find_double_names()
-        formerly_marked, self._marked_names = self._marked_names, {*subnets, *deferred}
-        has_news = any(old is not None and name not in wanted for name, old in before.items())
-        for name in filter(wanted.__contains__, {*routed, *formerly_marked, *self._marked_names}):
-            peer, old = wanted[name], before.get(name, wanted[name])
-            if (peer.subnets, peer.is_name_deferred) != (subnets.get(name, 0), name in deferred):
-                peer = replace(peer, subnets=subnets.get(name, 0), is_name_deferred=name in deferred)
-            has_news = has_news or peer != old or peer.is_reset
-            wanted[name] = old if old is not None and peer == old and not (peer.is_reset or old.is_reset) else peer
+        """Merge the `routed` peers into the wanted ones, where None removes a peer. Then assign the subnets, and defer
+        new names. Return whether any of that is news for the helper."""
+        replaced_peers = {name: self._wanted.pop(name, None) for name in routed}
+        is_any_removed = False
+        for name, peer in routed.items():
+            if peer is not None:
+                self._wanted[name] = peer
+            elif replaced_peers[name] is not None:
+                is_any_removed = True
+
+        subnets = self.gateways.choose(self._wanted, self.active_peers, self._rejected_names)
+        deferred_names = self._defer_names()
+        is_any_changed = self._mark_peers(replaced_peers, subnets, deferred_names)
+        return is_any_removed or is_any_changed
+
+    def _defer_names(self) -> set[str]:
+        """Return the names of the wanted peers that must not get a line in the hosts file for now."""
+        if not self._local_node.session.pinned.etc_hosts:
+            return set()
+        new_names = self._new_names.defer(self._wanted, self._known_nodes.get, monotonic())
+        return new_names | self._find_double_names()
+
+    def _mark_peers(
+        self, replaced_peers: Mapping[str, Peer | None], subnets: Mapping[str, int], deferred_names: Set[str]
+    ) -> bool:
+        """Set `subnets` and `is_name_deferred` in the wanted peers, and return whether any peer is new, changed or to
+        be reset. `replaced_peers` has the former peer, or None, for each name that this sync has updated."""
+        formerly_marked_names = self._marked_names
+        self._marked_names = {*subnets, *deferred_names}
+
+        has_news = False
+        for name in {*replaced_peers, *formerly_marked_names, *self._marked_names}:
+            peer = self._wanted.get(name)
+            if peer is None:
+                continue
+            former_peer = replaced_peers.get(name, peer)
+
+            subnet_bits = subnets.get(name, 0)
+            is_deferred = name in deferred_names
+            if peer.subnets != subnet_bits or peer.is_name_deferred != is_deferred:
+                peer = replace(peer, subnets=subnet_bits, is_name_deferred=is_deferred)
+
+            if former_peer is None or peer != former_peer or peer.is_reset:
+                has_news = True
+            elif not former_peer.is_reset:
+                peer = former_peer  # an unchanged peer remains the same object, which makes it cheap to compare
+            self._wanted[name] = peer
         return has_news
 
     def _list_underlay_addresses(self) -> set[str]:
-        """Return the addresses of the revocation sources, and of the nodes that no token has admitted. That of an
-        absent node counts only if it has answered there, or a member's lie would lock an instance out for days."""
+        """Return the addresses that no token's node may take as its overlay address, because its route would cut this
+        node off from them. They are those of the revocation sources, and of the nodes that no token has admitted."""
+        addresses = {str(source.endpoint.ip) for source in self._local_node.revocation_sources.sources}
+        addresses |= {str(member.endpoint.ip) for member in self._node.members() if not is_transient(member.meta)}
+
+        # An absent node's address counts only if it has answered there, or a member's lie would lock an instance out
+        # for days.
         revoked = self._local_node.ownership.statements.revoked
-        known = [
-            one for one in self._known_nodes.nodes if not is_transient(one.meta) and not is_revoked(one.meta, revoked)
-        ]
-        return {
-            *(str(source.endpoint.ip) for source in self._local_node.revocation_sources.sources),
-            *(str(member.endpoint.ip) for member in self._node.members() if not is_transient(member.meta)),
-            *(node.proven_addr for node in known),
-        }
+        for saved in self._known_nodes.nodes:
+            if not is_transient(saved.meta) and not is_revoked(saved.meta, revoked):
+                addresses.add(saved.proven_addr)
+        return addresses
 
     async def _apply(self, forgotten_names: Collection[str], *, must_write_hosts: bool) -> None:
-        """Install the peers, have the helper write the hosts file, and process its verdicts or `failures`."""
-        peers = [self._wanted[name] for name in sorted(self._wanted)]
-        active, refused, failures = self.active_peers, None, []
+        """Install the wanted peers, have the helper write the hosts file, and process its verdicts. Requests that the
+        helper couldn't carry out end up in `failures`."""
+        failures = []
         try:
-            verdicts = await self._installer.install(peers)
+            accepted_peers, refused = await self._install_wanted()
         except HelperRefused as refusal:
             failures.append(refusal)
-        else:
-            refused = {p.name: v for p, v in zip(peers, verdicts, strict=True) if v is not PeerVerdict.ACCEPTED}
-            active = {peer.name: peer for peer in peers if peer.name not in refused}
-        changes = [(self.active_peers.get(n), active.get(n)) for n in _list_differences(self.active_peers, active)]
+            accepted_peers = self.active_peers
+            refused = None
+
+        changed_names = _list_differences(self.active_peers, accepted_peers)
+        changes = [(self.active_peers.get(name), accepted_peers.get(name)) for name in changed_names]
         try:
-            if must_write_hosts or failures or any(_describe_name(old) != _describe_name(new) for old, new in changes):
+            if must_write_hosts or failures or _affects_hosts_file(changes):
                 await self._write_hosts()
             if await self._release_held_names(forgotten_names):
                 await self._write_hosts()
         except HelperRefused as refusal:
             failures.append(refusal)
+
         self.failures = tuple(failures)
         for failure in failures:
             log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
-        if refused is not None:  # only now, so that `active_peers` never runs ahead of the hosts file
-            self.active_peers = active
+
+        if refused is not None:  # the peers were installed
+            self.active_peers = accepted_peers  # only now, so that this never runs ahead of the hosts file
             self._schedule_first_packets(changes)
             self._process_verdicts(refused)
+
+    async def _install_wanted(self) -> tuple[dict[str, Peer], dict[str, PeerVerdict]]:
+        """Install the wanted peers. Return those that the helper has accepted, and its verdicts on the others, both by
+        name. Raises HelperRefused if a request fails."""
+        peers = [self._wanted[name] for name in sorted(self._wanted)]
+        verdicts = await self._installer.install(peers)
+
+        accepted_peers = {}
+        refused: dict[str, PeerVerdict] = {}
+        for peer, verdict in zip(peers, verdicts, strict=True):
+            if verdict is PeerVerdict.ACCEPTED:
+                accepted_peers[peer.name] = peer
+            else:
+                refused[peer.name] = verdict
+        return accepted_peers, refused
 
     async def _write_hosts(self) -> None:
         """Have the helper write the hosts file, read its verdicts on names, and log once if the file was replaced."""
@@ -409,21 +511,30 @@ class PeerSync:
         self.names = await self._helper.read_names()
 
     async def _release_held_names(self, names: Collection[str]) -> bool:
-        """Return whether any were held. A node that has a tunnel again has come back, and keeps its name."""
+        """Have the helper release the names that it holds for these forgotten nodes, and return whether there were any.
+        A node that has a tunnel again has come back, and keeps its name."""
         keys = [self.names[name].public_key for name in sorted(names) if name in self.names]
         keys = [key for key in keys if not self._installer.is_active(key)]
         for key in keys:
             await self._helper.drop_peer(key, is_forgotten=True)
         return bool(keys)
 
-    def _schedule_first_packets(self, changes: Collection[tuple[Peer | None, Peer | None]]) -> None:
-        """`changes` has each active peer as it was, and as it is. Urgent tunnels get theirs from the path monitor, and
-        more would make them look busy (mesh/traversal/demand.py)."""
-        before = {(old.public_key, old.overlay_addr) for old, _ in changes if old is not None}
-        peers = [peer for _, peer in changes if peer is not None and not self.path_monitor.is_urgent(peer.public_key)]
-        new = [peer for peer in peers if (peer.public_key, peer.overlay_addr) not in before]
-        reset = [peer for peer in peers if peer.is_reset]
-        schedule_first_packets(self._local_node, new, len(self.active_peers), reset, self.path_monitor.is_working)
+    def _schedule_first_packets(self, changes: Collection[_Change]) -> None:
+        """Schedule a packet that starts the handshake in each tunnel that is new or has been reset. Urgent tunnels get
+        theirs from the path monitor, and more would make them look busy (mesh/traversal/demand.py)."""
+        former_tunnels = {(old.public_key, old.overlay_addr) for old, _ in changes if old is not None}
+        new_peers = []
+        reset_peers = []
+        for _, peer in changes:
+            if peer is None or self.path_monitor.is_urgent(peer.public_key):
+                continue
+            if (peer.public_key, peer.overlay_addr) not in former_tunnels:
+                new_peers.append(peer)
+            if peer.is_reset:
+                reset_peers.append(peer)
+
+        peer_count = len(self.active_peers)
+        schedule_first_packets(self._local_node, new_peers, peer_count, reset_peers, self.path_monitor.is_working)
 
     def _process_verdicts(self, refused: Mapping[str, PeerVerdict]) -> None:
         """Record the helper's refusals of peers and names, and resync if those of peers have changed."""
@@ -432,53 +543,81 @@ class PeerSync:
             self._changed_names |= rejected_names ^ self._rejected_names
             self.request_sync()  # other members may take over as peers, gateways or relays
         self._rejected_names = rejected_names
-        doubles = self._find_double_names()
-        peers = (self._wanted[name] for name in sorted({*refused, *doubles, *self.names}) if name in self._wanted)
-        refusals = (self._explain_refusal(peer, refused.get(peer.name), doubles) for peer in peers)
-        self._helper_refusals = tuple(filter(None, refusals))
+
+        double_names = self._find_double_names()
+        refusals = []
+        for name in sorted({*refused, *double_names, *self.names}):
+            peer = self._wanted.get(name)
+            if peer is None:
+                continue
+            if name in refused:
+                refusals.append(self._explain_refused_peer(peer, refused[name]))
+            elif name_refusal := self._explain_missing_name(peer, double_names):
+                refusals.append(name_refusal)
+        self._helper_refusals = tuple(refusals)
 
     def _find_double_names(self) -> set[str]:
-        """A peer that the helper has refused gets no line, so it must not cost another node its own."""
+        """Return each wanted name that --hosts-suffix would turn into the full name of another peer. A peer that the
+        helper has refused gets no line in the hosts file, so it must not cost another node its own."""
         names = self._wanted.keys() - self._rejected_names if self._rejected_names else self._wanted
         return find_double_names(names, self._local_node.session.pinned)
 
-    def _explain_refusal(self, peer: Peer, verdict: PeerVerdict | None, doubles: Collection[str]) -> Refusal | None:
-        """Return why the peer has no tunnel or no name, or None if it has both. The helper reports an accepted subnet
-        as a local network, so that case is told apart here."""
-        if verdict is None:
-            if peer.is_name_deferred and peer.name in doubles:
-                return Refusal(peer.name, hosts_reason=Fault.HOSTS_DOUBLE.encode())
-            report = self.names.get(peer.name)
-            if report is None or report.verdict is HostsVerdict.HELD:
-                return None
-            return make_refusal(peer.name, report.verdict)
-        found = make_refusal(peer.name, verdict)
-        accepted = [one.network for one in self.gateways.accepted]
-        is_accepted = verdict == PeerVerdict.LOCAL_NETWORK and covers(accepted, peer.overlay_addr)
-        return replace(found, peer_reason=Fault.IN_ACCEPTED_NETWORK.encode()) if is_accepted else found
+    def _explain_refused_peer(self, peer: Peer, verdict: PeerVerdict) -> Refusal:
+        """Return why the helper has given the peer no tunnel. It reports an accepted subnet as a local network, so that
+        case is told apart here."""
+        refusal = make_refusal(peer.name, verdict)
+        accepted_subnets = [subnet.network for subnet in self.gateways.accepted]
+        if verdict == PeerVerdict.LOCAL_NETWORK and covers(accepted_subnets, peer.overlay_addr):
+            return replace(refusal, peer_reason=Fault.IN_ACCEPTED_NETWORK.encode())
+        return refusal
 
-    def _record_refusals(self, refused: tuple[Refusal, ...]) -> None:
-        """Store the refusals in `refused`, and log those that are new and unexpected."""
-        known = set(self.refused)
-        for refusal in refused:
-            if refusal not in known and not refusal.is_expected and self._log_limit.allow(refusal, monotonic()):
-                what = "" if refusal.peer_reason else "no hosts line: "
+    def _explain_missing_name(self, peer: Peer, double_names: Collection[str]) -> Refusal | None:
+        """Return why a peer with a tunnel is refused a line in the hosts file, or None if it isn't."""
+        if peer.is_name_deferred and peer.name in double_names:
+            return Refusal(peer.name, hosts_reason=Fault.HOSTS_DOUBLE.encode())
+        report = self.names.get(peer.name)
+        if report is None or report.verdict is HostsVerdict.HELD:
+            return None
+        return make_refusal(peer.name, report.verdict)
+
+    def _record_refusals(self) -> None:
+        """Collect the selector's and the helper's refusals in `refused`, and log those that are new and unexpected."""
+        # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
+        retained_names = {peer.name for peer in self._retained_peers}
+        helper_refusals = [refusal for refusal in self._helper_refusals if refusal.name not in retained_names]
+        refusals = (*self._selector.refused, *helper_refusals)
+
+        known_refusals = set(self.refused)
+        for refusal in refusals:
+            if refusal in known_refusals or refusal.is_expected:
+                continue
+            if self._log_limit.allow(refusal, monotonic()):
+                prefix = "" if refusal.peer_reason else "no hosts line: "
                 reason = read_fault(refusal.peer_reason or refusal.hosts_reason)
-                log.warning("node %s: %s%s", ascii(refusal.name), what, reason.cause)
-        self.refused = refused
+                log.warning("node %s: %s%s", ascii(refusal.name), prefix, reason.cause)
+        self.refused = refusals
 
 
 def _list_differences(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> list[str]:
     """Return the names whose peer has been added, replaced or removed."""
     if before is after:
         return []
-    return [*(name for name, peer in after.items() if before.get(name) is not peer), *before.keys() - after.keys()]
+    added_or_replaced = [name for name, peer in after.items() if before.get(name) is not peer]
+    removed = before.keys() - after.keys()
+    return [*added_or_replaced, *removed]
+
+
+def _affects_hosts_file(changes: Collection[_Change]) -> bool:
+    """Return whether the hosts file must be written after these changes. With many peers that is costly, and neither a
+    change of path nor a deferred newcomer calls for it."""
+    return any(_describe_name(old) != _describe_name(new) for old, new in changes)
 
 
 def _describe_name(peer: Peer | None) -> object:
-    """Return what a peer's line in the hosts file depends on. With many peers that file is costly to write, and neither
-    a change of path nor a deferred newcomer calls for it."""
-    return None if peer is None or peer.is_name_deferred else (peer.public_key, peer.overlay_addr, peer.certificate)
+    """Return what a peer's line in the hosts file depends on, or None if it has no line."""
+    if peer is None or peer.is_name_deferred:
+        return None
+    return peer.public_key, peer.overlay_addr, peer.certificate
 
 
 def _is_recent(last_handshake: int) -> bool:
