@@ -57,29 +57,34 @@ log = logging.getLogger("agent")
 
 @dataclass(eq=False)
 class _Pair:
-    """This node and one hidden peer, whose gossip endpoint is in the overlay."""
+    """This node and one hidden peer. `gossip` is the peer's gossip endpoint, which is in the overlay."""
 
     name: str
     public_key: bytes
     gossip: Endpoint
     schedule: Schedule
-    reason: RelayReason = RelayReason.IDLE
-    offer_at: float = -inf
+    reason: RelayReason = RelayReason.IDLE  # why the tunnel is relayed, or would be if it left its direct path
+    offer_at: float = -inf  # when a busy tunnel next starts a negotiation
     round_trip_s: float = 2 * _UNKNOWN_ROUND_TRIP_S  # through the relay
     task: asyncio.Task[None] | None = None
     attempt_over: asyncio.Event | None = None  # present during an attempt
+    relay: Endpoint | None = None  # the one that the current attempt uses
+
     # What has arrived during the current task. Each arrival sets `changed`.
-    relay: Endpoint | None = None
-    located: Endpoint | None = None
-    theirs: Offer | None = None
-    signalled_at: float | None = None
-    is_heard: bool = False
+    located: Endpoint | None = None  # where the relay sees this node's WireGuard packets come from
+    peer_offer: Offer | None = None
+    signalled_at: float | None = None  # when the relay's Go arrived
+    is_heard: bool = False  # a probe from the peer
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end_attempt(self) -> None:
         if self.attempt_over is not None:
             self.attempt_over.set()
-        self.attempt_over = self.relay = self.located = self.theirs = self.signalled_at = None
+        self.attempt_over = None
+        self.relay = None
+        self.located = None
+        self.peer_offer = None
+        self.signalled_at = None
 
 
 class HolePuncher:
@@ -105,140 +110,211 @@ class HolePuncher:
                 self._update_pairs(self._path_monitor.hidden_peers)
                 for pair in self._pairs.values():
                     if pair.public_key in statuses:
-                        self._consider(pair, monotonic())
+                        self._start_if_needed(pair, monotonic())
         finally:
             self._update_pairs({})
 
     def on_message(self, message: TraversalMessage, source: Endpoint) -> None:
-        if message == Probe(wants_answer=True):
-            self._send(source, Probe(wants_answer=False))
-        match message, self._pairs.get(source):
-            case Probe(), _Pair() as pair:
-                pair.is_heard = True
-                pair.changed.set()
-            case Offer() as offer, _Pair() as pair:
-                if offer.wants_answer:
-                    self._start(pair)
-                pair.theirs = offer
-                pair.changed.set()
-            case Located(endpoint), _:
-                for pair in self._list_served_by(source):
-                    pair.located = pair.located or Endpoint(*endpoint)
-                    pair.changed.set()
-            case Go(peer), _:
-                for pair in self._list_served_by(source):
-                    if pair.gossip.ip == peer:
-                        pair.signalled_at = pair.signalled_at or monotonic()
-                        pair.changed.set()
+        """Handle a traversal message from a peer or a relay, and wake the task that may be waiting for it."""
+        match message:
+            case Probe():
+                self._on_probe(message, source)
+            case Offer():
+                self._on_offer(message, source)
+            case Located():
+                self._on_located(message, source)
+            case Go():
+                self._on_go(message, source)
 
     async def try_now(self, name: str) -> None:
         """Make an attempt with the peer even without demand, unless it is too early for one, and await the result."""
-        for pair in [pair for pair in self._pairs.values() if pair.name == name]:
+        pairs = [pair for pair in self._pairs.values() if pair.name == name]
+        for pair in pairs:
             self._start(pair)
             if pair.attempt_over is not None:
                 await pair.attempt_over.wait()
 
     def explain(self) -> dict[str, tuple[RelayReason, float | None]]:
-        """Return for each hidden peer why it would be relayed, and the seconds until the next attempt is allowed."""
+        """Return for each hidden peer why it would be relayed, and the seconds until the next attempt is allowed. Those
+        are None if there is nothing to wait for."""
         now = monotonic()
-        found = {peer.name: (RelayReason.IDLE, 0.0) for peer in self._path_monitor.hidden_peers.values()}
+        explanations: dict[str, tuple[RelayReason, float | None]] = {}
+        for peer in self._path_monitor.hidden_peers.values():
+            explanations[peer.name] = RelayReason.IDLE, None  # unless it has a pair already
+
         for pair in self._pairs.values():
-            found[pair.name] = RelayReason.TRYING if pair.attempt_over else pair.reason, pair.schedule.retry_at - now
+            reason = RelayReason.TRYING if pair.attempt_over else pair.reason
+            wait_s = pair.schedule.retry_at - now
+            if wait_s > 0 and reason is not RelayReason.DECLINED:
+                explanations[pair.name] = reason, round(wait_s, 1)
+            else:
+                explanations[pair.name] = reason, None
+
         if not self._is_enabled:
-            return dict.fromkeys(found, (RelayReason.DISABLED, None))
-        return {
-            name: (reason, round(wait_s, 1) if wait_s > 0 and reason is not RelayReason.DECLINED else None)
-            for name, (reason, wait_s) in found.items()
-        }
+            return dict.fromkeys(explanations, (RelayReason.DISABLED, None))
+        return explanations
+
+    # --- incoming messages
+
+    def _on_probe(self, probe: Probe, source: Endpoint) -> None:
+        if probe.wants_answer:
+            self._send(source, Probe(wants_answer=False))
+        pair = self._pairs.get(source)
+        if pair is not None:
+            pair.is_heard = True
+            pair.changed.set()
+
+    def _on_offer(self, offer: Offer, source: Endpoint) -> None:
+        pair = self._pairs.get(source)
+        if pair is None:
+            return
+        if offer.wants_answer:
+            self._start(pair)
+        pair.peer_offer = offer
+        pair.changed.set()
+
+    def _on_located(self, located: Located, relay: Endpoint) -> None:
+        for pair in self._list_served_by(relay):
+            if pair.located is None:
+                pair.located = Endpoint(*located.endpoint)
+            pair.changed.set()
+
+    def _on_go(self, go: Go, relay: Endpoint) -> None:
+        for pair in self._list_served_by(relay):
+            if pair.gossip.ip == go.peer:
+                if not pair.signalled_at:
+                    pair.signalled_at = monotonic()
+                pair.changed.set()
 
     # --- starting and ending tasks
 
     def _update_pairs(self, hidden_peers: Mapping[Endpoint, Peer]) -> None:
-        """Keep a pair for each hidden peer, for as long as its key and its address stay the same."""
-        own_key, before, self._pairs = self._local_node.session.pinned.public_key, self._pairs, {}
+        """Keep a pair for each hidden peer, for as long as its key and its address stay the same. Cancel the tasks of
+        all other pairs."""
+        own_key = self._local_node.session.pinned.public_key
+        former_pairs = self._pairs
+        self._pairs = {}
         for gossip, peer in hidden_peers.items():
-            key, pair = peer.public_key, before.get(gossip)
-            if pair is None or pair.public_key != key:
-                pair = _Pair(peer.name, key, gossip, Schedule(is_lower_key=own_key < key))
+            pair = former_pairs.get(gossip)
+            if pair is None or pair.public_key != peer.public_key:
+                pair = _Pair(peer.name, peer.public_key, gossip, Schedule(is_lower_key=own_key < peer.public_key))
             self._pairs[gossip] = pair
-        for gossip, pair in before.items():
+
+        for gossip, pair in former_pairs.items():
             if pair.task is not None and self._pairs.get(gossip) is not pair:
                 pair.task.cancel()
                 pair.end_attempt()
 
-    def _consider(self, pair: _Pair, now: float) -> None:
+    def _start_if_needed(self, pair: _Pair, now: float) -> None:
+        """Start the pair's task if it has a direct path to watch, or if its tunnel is in use and an offer is due."""
         is_busy = pair.gossip.ip in self._path_monitor.usage.busy
-        if self._is_punched(pair) or (is_busy and now >= pair.offer_at and self._is_enabled):
+        wants_attempt = self._is_enabled and is_busy and now >= pair.offer_at
+        if self._is_punched(pair) or wants_attempt:
             self._start(pair)
 
     def _start(self, pair: _Pair) -> None:
+        """Start a task that watches the pair's direct path, or else one that makes an attempt. Do nothing if a task is
+        running, or if it is too early for another attempt."""
         if pair.task is not None:
             if not pair.task.done():
                 return
             pair.task.result()  # raises its error, if any
+
         if self._is_punched(pair):
             pair.task = asyncio.create_task(self._watch(pair))
         elif monotonic() >= pair.schedule.attempted_at + MIN_INTERVAL_S:
-            pair.attempt_over, pair.theirs = asyncio.Event(), None
+            pair.attempt_over = asyncio.Event()
+            pair.peer_offer = None
             pair.task = asyncio.create_task(self._attempt(pair))
 
     # --- an attempt
 
     async def _attempt(self, pair: _Pair) -> None:
+        """Negotiate an attempt, carry it out, and watch the direct path if that has produced one."""
         outcome = await self._negotiate(pair)
         if isinstance(outcome, Attempt):
             pair.reason = await self._punch(pair, outcome)
-        elif outcome is not None or pair.reason is not RelayReason.LOST:
-            pair.reason = outcome or RelayReason.FAILED
-        now, retry_at = monotonic(), pair.schedule.retry_at
-        pair.offer_at = min(now + OFFER_INTERVAL_S, retry_at if retry_at > now else inf)
+        elif outcome is not None:
+            pair.reason = outcome
+        elif pair.reason is not RelayReason.LOST:  # no attempt is due yet, after a failure or a lost path
+            pair.reason = RelayReason.FAILED
+
+        now = monotonic()
+        pair.offer_at = now + OFFER_INTERVAL_S
+        if pair.schedule.retry_at > now:
+            pair.offer_at = min(pair.offer_at, pair.schedule.retry_at)
         pair.end_attempt()
+
         if self._is_punched(pair):
             await self._watch(pair)
 
     async def _negotiate(self, pair: _Pair) -> Attempt | RelayReason | None:
-        """Agree on an attempt and wait for the relay's signal. Otherwise, return what `Schedule.plan` has said."""
+        """Agree on an attempt with the peer, and return it once the relay has signalled its start. Otherwise, return
+        why there is none, or None if the next one isn't due yet."""
         if not self._is_enabled:
             self._send(pair.gossip, Offer(declines=True))
             return RelayReason.DISABLED
-        pair.relay = relay = self._find_relay(await self._read_status(pair))
-        if relay is not None and self._path_monitor.is_carried(relay.ip):
+
+        relay = self._find_relay(await self._read_status(pair))
+        pair.relay = relay
+        if relay is None:
+            return RelayReason.UNANSWERED
+        if self._path_monitor.is_carried(relay.ip):
             self._send(pair.gossip, Offer(declines=True, is_over_tcp=True))
             return RelayReason.IDLE  # for when UDP is back; until then, the status names the carrier
-        if relay is None or not await self._repeat(pair, [(relay, Locate())], lambda: pair.located):
+
+        if not await self._repeat(pair, [(relay, Locate())], is_answered=lambda: pair.located):
             return RelayReason.UNANSWERED
-        own = pair.schedule.complete(self._make_offer(pair), monotonic())
-        await self._repeat(pair, [(pair.gossip, replace(own, wants_answer=True))], lambda: pair.theirs)
-        if pair.theirs is None:
+        return await self._exchange_offers(pair, relay)
+
+    async def _exchange_offers(self, pair: _Pair, relay: Endpoint) -> Attempt | RelayReason | None:
+        """Swap offers with the peer, plan the attempt from both, and wait for the relay's signal to start it. The
+        result is that of `_negotiate`."""
+        own_offer = pair.schedule.complete(self._make_offer(pair), monotonic())
+        request = replace(own_offer, wants_answer=True)
+        await self._repeat(pair, [(pair.gossip, request)], is_answered=lambda: pair.peer_offer)
+        if pair.peer_offer is None:
             return RelayReason.UNANSWERED
-        pair.round_trip_s = min((own.round_trip_ms + pair.theirs.round_trip_ms) / 1000, MAX_PAUSE_S)
-        plan = pair.schedule.plan(own, pair.theirs, monotonic())
+
+        pair.round_trip_s = min((own_offer.round_trip_ms + pair.peer_offer.round_trip_ms) / 1000, MAX_PAUSE_S)
+        plan = pair.schedule.plan(own_offer, pair.peer_offer, monotonic())
         if isinstance(plan, Attempt) and not self._is_acceptable(plan.endpoint):
             plan = RelayReason.NO_ADDRESS
         if not isinstance(plan, Attempt):
-            self._send(pair.gossip, own)
+            self._send(pair.gossip, own_offer)  # the peer may not have it yet
             return plan
+
         pair.signalled_at = None
-        ready = (pair.gossip, own), (relay, Ready(pair.gossip.ip, round(plan.pause_s * 1000)))
-        return plan if await self._repeat(pair, ready, lambda: pair.signalled_at) else RelayReason.UNANSWERED
+        ready = Ready(pair.gossip.ip, pause_ms=round(plan.pause_s * 1000))
+        messages: list[tuple[Endpoint, TraversalMessage]] = [(pair.gossip, own_offer), (relay, ready)]
+        if not await self._repeat(pair, messages, is_answered=lambda: pair.signalled_at):
+            return RelayReason.UNANSWERED
+        return plan
 
     async def _punch(self, pair: _Pair, attempt: Attempt) -> RelayReason:
-        """Move the tunnel to the direct path, and back if that stays silent. Return why it would be relayed now."""
-        assert pair.signalled_at is not None  # noqa: S101 - see _negotiate
+        """Move the tunnel to the direct path, and back if that stays silent.
+
+        Return the reason to show whenever the tunnel is relayed from now on: FAILED, or after a success LOST."""
+        assert pair.signalled_at is not None  # noqa: S101 - see _exchange_offers
         pair.schedule.attempted_at = pair.signalled_at
+        punch_at = pair.signalled_at + attempt.delay_s
         # Decided in advance, because a stall raises `setup_s`, and would then excuse itself.
-        late_at = pair.signalled_at + attempt.delay_s + PROBING_S / 2 + 2 * self._path_monitor.setup_s
-        await asyncio.sleep(pair.signalled_at + attempt.delay_s - monotonic())
+        late_at = punch_at + PROBING_S / 2 + 2 * self._path_monitor.setup_s
+
+        await asyncio.sleep(punch_at - monotonic())
         await self._path_monitor.punch(pair.public_key, attempt.endpoint)
         pair.is_heard = False  # only now, or a probe through the relay would vouch for any endpoint
         is_late = monotonic() > late_at
+
         while monotonic() < pair.signalled_at + attempt.pause_s:
             self._send(pair.gossip, Probe(wants_answer=True))
             await asyncio.sleep(PUNCH_PROBE_INTERVAL_S)
+
         # The last probes may have come through the relay, which has resumed by now.
-        if pair.is_heard and self._find_relay(await self._read_status(pair)) is None and self._is_punched(pair):
+        if pair.is_heard and await self._is_still_direct(pair):
             self.results["direct"] += 1
             return RelayReason.LOST
+
         await self._path_monitor.end_punch(pair.public_key, keeps_session=True)
         self._gossip.send(pair.gossip, b"")  # in case the peer has heard us: its WireGuard follows this packet
         self.results["failed"] += 1
@@ -246,34 +322,49 @@ class HolePuncher:
         log.info("tunnel to %a: no direct path to %s, so it stays relayed", pair.name, attempt.endpoint)
         return RelayReason.FAILED
 
+    async def _is_still_direct(self, pair: _Pair) -> bool:
+        """Read the tunnel's endpoint from WireGuard, and return whether it is still on its punched path."""
+        status = await self._read_status(pair)
+        return self._find_relay(status) is None and self._is_punched(pair)
+
     def _make_offer(self, pair: _Pair) -> Offer:
-        """Offer the endpoint that the relay sees, and this host's IPv6 address, which is hardly ever translated.
-
-        A router that forwards WireGuard's port to a neighbour would lend it to our flow toward the peer, and from then
-        on deliver to us what the peer sends to that neighbour. Behind such a router, only IPv6 is offered.
-
-        An IP version is also left out while its path is known to drop full-sized packets."""
+        """Return this end's offer: its public endpoints, and the delays that the attempt has to allow for."""
         assert pair.relay is not None  # noqa: S101 - see _negotiate
-        pinned, ipv6 = self._local_node.session.pinned, find_ipv6_sender()
-        found = (ipv6 and Endpoint(ipv6, pinned.wireguard_port), pair.located)
-        public = {one.ip.version: one for one in found if one and is_nat_endpoint(pinned, *one)}
-        if 4 in public and self._path_monitor.is_behind_forwarding_router(public[4].ip):
-            del public[4]
-        for narrow in self._path_monitor.list_too_narrow(pair.public_key):
-            public.pop(narrow.version, None)
-        round_trip_s = self._node.round_trips.get(
-            self._path_monitor.get_name(pair.relay.ip) or "", _UNKNOWN_ROUND_TRIP_S
-        )
+        endpoints = self._find_public_endpoints(pair)
+        relay_name = self._path_monitor.get_name(pair.relay.ip) or ""
+        round_trip_s = self._node.round_trips.get(relay_name, _UNKNOWN_ROUND_TRIP_S)
         return Offer(
-            ipv4=public.get(4),
-            ipv6=public.get(6),
+            ipv4=endpoints.get(4),
+            ipv6=endpoints.get(6),
             round_trip_ms=round(min(round_trip_s, MAX_PAUSE_S) * 1000),
             setup_ms=round(min(self._path_monitor.setup_s, MAX_PAUSE_S) * 1000),
             sends_first=self._node.identity.has_refusing_router,
         )
 
+    def _find_public_endpoints(self, pair: _Pair) -> dict[int, Endpoint]:
+        """Return the endpoints to offer, by IP version: this host's IPv6 address, which is hardly ever translated, and
+        the endpoint that the relay sees. If both are IPv6, the relay's wins."""
+        pinned = self._local_node.session.pinned
+        endpoints: dict[int, Endpoint] = {}
+        ipv6 = find_ipv6_sender()
+        if ipv6 is not None and is_nat_endpoint(pinned, ipv6, pinned.wireguard_port):
+            endpoints[ipv6.version] = Endpoint(ipv6, pinned.wireguard_port)
+        if pair.located is not None and is_nat_endpoint(pinned, *pair.located):
+            endpoints[pair.located.ip.version] = pair.located
+
+        # A router that forwards WireGuard's port to a neighbour would lend it to our flow toward the peer, and from
+        # then on deliver to us what the peer sends to that neighbour. Behind such a router, only IPv6 is offered.
+        if 4 in endpoints and self._path_monitor.is_behind_forwarding_router(endpoints[4].ip):
+            del endpoints[4]
+
+        # An IP version is also left out while its path is known to drop full-sized packets.
+        for address in self._path_monitor.list_too_narrow(pair.public_key):
+            endpoints.pop(address.version, None)
+        return endpoints
+
     def _is_acceptable(self, endpoint: Endpoint) -> bool:
-        """Apply the helper's rules. It would answer a bad endpoint by removing the peer, which ends the session."""
+        """Return whether the helper's rules allow this endpoint for a punched path. The helper would answer a bad one
+        by removing the peer, which ends the session."""
         session = self._local_node.session
         is_routed = find_source_address(endpoint.ip) != session.address  # not into a tunnel
         return is_nat_endpoint(session.pinned, *endpoint) and is_routed and not is_of_this_host(endpoint.ip)
@@ -281,34 +372,56 @@ class HolePuncher:
     # --- a direct path
 
     async def _watch(self, pair: _Pair) -> None:
-        """Test the direct path whenever it is in doubt, until the tunnel has left it."""
-        began_at, watch, pair.reason = monotonic(), None, RelayReason.LOST
+        """Watch the direct path until the tunnel has left it, and then schedule the next attempt."""
+        began_at = monotonic()
+        pair.reason = RelayReason.LOST
         log.info("tunnel to %a: direct", pair.name)
-        while self._is_punched(pair):
-            status = await self._read_status(pair, liveness.READING_INTERVAL_S)
-            if status is None or not self._is_enabled:  # the helper has refused it, or an earlier agent has left it
-                await self._fall_back(pair)
-            elif self._find_relay(status) is None:  # otherwise, paths/selection.py is about to follow the peer there
-                watch = watch or liveness.Liveness(status.rx_bytes, status.tx_bytes)
-                is_in_doubt = watch.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
-                if is_in_doubt and not await self._test(pair, status):
-                    await self._fall_back(pair)
+
+        await self._test_while_punched(pair)
+
         if not self._path_monitor.list_too_narrow(pair.public_key):
             log.info("tunnel to %a: the direct path was lost", pair.name)
         pair.schedule.on_lost(monotonic() - began_at, monotonic())
         pair.offer_at = monotonic() + liveness.TEST_S  # by then, the relay knows if that is due to a new address
 
+    async def _test_while_punched(self, pair: _Pair) -> None:
+        """Test the direct path whenever WireGuard's counters put it in doubt, and fall back to a relay if it fails."""
+        counters = None
+        while self._is_punched(pair):
+            status = await self._read_status(pair, liveness.READING_INTERVAL_S)
+            if status is None or not self._is_enabled:
+                # The helper has refused the peer, or an earlier agent has left a path that --no-direct forbids.
+                await self._fall_back(pair)
+                continue
+            if self._find_relay(status) is not None:
+                continue  # paths/selection.py is about to follow the peer to that relay
+
+            if counters is None:
+                counters = liveness.Liveness(status.rx_bytes, status.tx_bytes)
+            is_in_doubt = counters.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
+            if is_in_doubt and not await self._test(pair, status):
+                await self._fall_back(pair)
+
     async def _test(self, pair: _Pair, before: PeerStatus) -> bool:
-        """Return whether the path works. If the peer's agent is down and can't answer, any other packet will do."""
-        pair.is_heard, repeats = False, round(liveness.TEST_S / liveness.TEST_PROBE_INTERVAL_S)
-        probe = [(pair.gossip, Probe(wants_answer=True))]
-        if await self._repeat(pair, probe, lambda: pair.is_heard, liveness.TEST_PROBE_INTERVAL_S, repeats):
+        """Probe the direct path, and return whether it works. If the peer's agent is down and can't answer, any other
+        packet that has arrived since the reading `before` will do."""
+        pair.is_heard = False
+        is_answered = await self._repeat(
+            pair,
+            [(pair.gossip, Probe(wants_answer=True))],
+            is_answered=lambda: pair.is_heard,
+            interval_s=liveness.TEST_PROBE_INTERVAL_S,
+            repeats=round(liveness.TEST_S / liveness.TEST_PROBE_INTERVAL_S),
+        )
+        if is_answered:
             return True
+
         after = await self._read_status(pair)
         return after is None or after.rx_bytes != before.rx_bytes
 
     async def _fall_back(self, pair: _Pair) -> None:
-        """Start a new session through a relay. WireGuard would take 5 s to repeat a lost handshake, so we do that."""
+        """Leave the direct path, and start a new session through a relay. WireGuard would take 5 s to repeat a lost
+        handshake, so this repeats it sooner."""
         await self._path_monitor.end_punch(pair.public_key, keeps_session=False)
         self._gossip.send(pair.gossip, b"")
         for _ in range(HANDSHAKE_RETRIES):
@@ -329,12 +442,13 @@ class HolePuncher:
         interval_s: float = REPEAT_INTERVAL_S,
         repeats: int = MAX_REPEATS,
     ) -> bool:
-        """Send the messages again and again until they are answered, and return whether they were."""
+        """Send each message to its endpoint, up to `repeats` times, until `is_answered`. Return whether it is."""
         for _ in range(repeats):
             if is_answered():
                 break
             for to, message in messages:
                 self._send(to, message)
+
             again_at = monotonic() + interval_s
             while not is_answered() and monotonic() < again_at:
                 pair.changed.clear()
@@ -352,10 +466,13 @@ class HolePuncher:
 
     def _find_relay(self, status: PeerStatus | None) -> Endpoint | None:
         """Return the relay that WireGuard sends through, if any."""
-        if status is None or status.endpoint is None or self._path_monitor.get_name(status.endpoint) is None:
+        if status is None or status.endpoint is None:
+            return None
+        if self._path_monitor.get_name(status.endpoint) is None:  # a relay's endpoint is its overlay address
             return None
         return Endpoint(status.endpoint, status.port)
 
     def _list_served_by(self, relay: Endpoint) -> list[_Pair]:
-        """Only the relay in use has a say in a tunnel. It could drop or copy the tunnel's packets anyway."""
+        """Return the pairs whose current attempt uses `relay`. Only that relay has a say in a tunnel, and it could drop
+        or copy the tunnel's packets anyway."""
         return [pair for pair in self._pairs.values() if pair.relay == relay]
