@@ -1,5 +1,6 @@
 """Moving this node to another overlay address when a live member has a better claim to the current one.
 
+A node's possible addresses are derived from its name, and an *attempt* is the number of one of them.
 mesh/address_claims.py decides which claim is better. A move takes three steps:
 
     1   Wait (see MoveBackoff), because the conflict may resolve itself.
@@ -69,17 +70,20 @@ class AddressConflictResolver:
     async def run(self) -> None:
         """Check the claims after each membership change, and move if necessary. Raises HelperGone."""
         while True:
-            await wait_for_event(self._changed, RETRY_INTERVAL_S if self.problem or self._is_misplaced else None)
+            must_retry = bool(self.problem) or self._is_misplaced
+            await wait_for_event(self._changed, RETRY_INTERVAL_S if must_retry else None)
             self._changed.clear()
+
             if self._find_rival() is not None and self._list_free_attempts():
                 await asyncio.sleep(self._backoff.get_delay(monotonic()))
-            rival = self._find_rival()
+
+            rival = self._find_rival()  # again, because the conflict may have resolved itself meanwhile
             if rival is not None:
                 await self._give_way_to(rival)
             else:
                 self.problem = ""
-                if self._is_misplaced and (address := await self._move(self._list_free_attempts())):
-                    log.info("this node has moved to %s, the overlay address in its certificate", address)
+                if self._is_misplaced:
+                    await self._move_to_signed_address()
             await asyncio.sleep(MIN_CHECK_INTERVAL_S)
 
     @property
@@ -90,47 +94,75 @@ class AddressConflictResolver:
 
     def _find_rival(self) -> str | None:
         """Return the name of a node with a better claim to this node's overlay address, or None."""
-        session, ownership = self._local_node.session, self._local_node.ownership
+        session = self._local_node.session
+        ownership = self._local_node.ownership
         policy = session.build_policy(ownership.revoked)
         members = self._possible_rivals.get().values()
         return ownership.find_address_holder() or find_better_claimant(members, policy, session.claim)
 
     def _list_free_attempts(self) -> list[int]:
-        """Return the attempts whose addresses no known member has, or none if `--address` fixes the address."""
-        pinned, attempt = self._local_node.session.pinned, self._local_node.session.claim.attempt
-        if attempt == PINNED_ATTEMPT:
+        """Return the attempts whose addresses no known member has, or none if `--address` fixes the address. For an
+        approved node, only the addresses in its certificates count."""
+        session = self._local_node.session
+        if session.claim.attempt == PINNED_ATTEMPT:
             return []
-        live = (read_overlay_addr(member.meta) for member in self._node.get_live_others())
-        taken = {address for address in live if address is not None}
-        taken |= {peer.overlay_addr for peer in self._peer_sync.active_peers.values()}
-        if self._local_node.ownership.has_token:
-            taken |= {one.address for one in self._local_node.ownership.statements.certificates}
+
+        net = session.pinned.own_range
+        name = session.pinned.node_name
+        taken = self._list_taken_addresses()
         absent = self._known_nodes.get_overlay_addrs()
-        net, name, signed = pinned.own_range, pinned.node_name, self._local_node.ownership.signed_addresses
-        free = find_free_attempts(net, name, attempt, taken, absent, self._own_subnets)
-        return [other for other in free if not signed or derive(net, name.encode("ascii"), other) in signed]
+        attempts = find_free_attempts(net, name, session.claim.attempt, taken, absent, self._own_subnets)
+
+        signed_addresses = self._local_node.ownership.signed_addresses
+        if not signed_addresses:
+            return attempts
+        return [attempt for attempt in attempts if derive(net, name.encode("ascii"), attempt) in signed_addresses]
+
+    def _list_taken_addresses(self) -> set[Address]:
+        """Return the overlay addresses of live members and active peers. If a token has admitted this node, add those
+        that an owner has signed for any node."""
+        advertised = (read_overlay_addr(member.meta) for member in self._node.get_live_others())
+        taken = {address for address in advertised if address is not None}
+        taken |= {peer.overlay_addr for peer in self._peer_sync.active_peers.values()}
+
+        ownership = self._local_node.ownership
+        if ownership.has_token:
+            taken |= {certificate.address for certificate in ownership.statements.certificates}
+        return taken
 
     async def _give_way_to(self, rival: str) -> None:
         """Move to the first free address that the helper accepts, or set `problem` if there is none."""
-        before, free = self._local_node.session, self._list_free_attempts()
-        if free:
+        former_session = self._local_node.session
+        attempts = self._list_free_attempts()
+        if attempts:
             self._backoff.record_move(monotonic())  # even if every attempt fails, to limit requests to the helper
-        if address := await self._move(free):
+
+        address = await self._move(attempts)
+        if address is not None:
             self.problem = ""
             log.warning(
                 "overlay address %s belongs to %s, which claimed it first; this node has moved to %s",
-                before.address,
+                former_session.address,
                 rival,
                 address,
             )
             return
-        fault = Fault.SIGNED_ADDRESS_TAKEN if self._local_node.ownership.chain else Fault.ADDRESS_TAKEN
-        if before.claim.attempt == PINNED_ATTEMPT:
+
+        if former_session.claim.attempt == PINNED_ATTEMPT:
             fault = Fault.GIVEN_ADDRESS_TAKEN
-        self._set_and_log_problem(fault.encode(before.address, escape_name(rival)))
+        elif self._local_node.ownership.chain:
+            fault = Fault.SIGNED_ADDRESS_TAKEN
+        else:
+            fault = Fault.ADDRESS_TAKEN
+        self._set_and_log_problem(fault.encode(former_session.address, escape_name(rival)))
+
+    async def _move_to_signed_address(self) -> None:
+        address = await self._move(self._list_free_attempts())
+        if address is not None:
+            log.info("this node has moved to %s, the overlay address in its certificate", address)
 
     async def _move(self, attempts: Iterable[int]) -> Address | None:
-        """Take the address of the first attempt that the helper accepts, and return it."""
+        """Take the address of the first attempt that the helper accepts, and return it, or None if it accepts none."""
         for attempt in attempts:
             try:
                 address = await self._helper.set_address(attempt)

@@ -77,9 +77,11 @@ class NameReport(NamedTuple):
 
 def encode_request(op: Op, *fields: object) -> bytes:
     """Return a request with the `fields` of the operation's layout, or with peers for SET_PEER."""
-    if peers := [one for one in fields if isinstance(one, Peer)]:
-        return bytes([protocol.VERSION, op]) + b"".join(map(protocol.encode_peer, peers))
-    return bytes([protocol.VERSION, op]) + LAYOUTS[op].pack(*fields)
+    header = bytes([protocol.VERSION, op])
+    peers = [value for value in fields if isinstance(value, Peer)]
+    if peers:
+        return header + b"".join(map(protocol.encode_peer, peers))
+    return header + LAYOUTS[op].pack(*fields)
 
 
 class HelperClient:
@@ -94,16 +96,19 @@ class HelperClient:
         self.request_bytes = 0
         self.gone: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Completes with the reason as soon as the connection is lost."""
+
         self._connection = connection
         self._request_lock = asyncio.Lock()
         self._reading_lock = asyncio.Lock()
         self._has_sent_bye = False
         self._pending_reply: asyncio.Future[tuple[int, bytes]] | None = None
+
         connection.setblocking(False)
         asyncio.get_running_loop().add_reader(connection, self._on_readable)
 
     async def read_greeting(self) -> PinnedPolicy:
-        """This must be the first request. The refusal is EPROTONOSUPPORT if the helper speaks another version."""
+        """Return the helper's pinned options. This must be the first request. Raises HelperRefused with
+        EPROTONOSUPPORT if the helper speaks another version."""
         self._pinned = PinnedPolicy.from_json(await self._read(Topic.GREETING))
         self._parser = PeerParser(self._pinned.backend)
         return self._pinned
@@ -118,7 +123,8 @@ class HelperClient:
         return {key for key, *_ in LAYOUTS[Op.SET_PEER].iter_unpack(await self._read(Topic.PEERS))}
 
     async def read_counters(self) -> dict[bytes, PeerStatus]:
-        """Return what WireGuard reports about each peer, by public key. Raises HelperRefused."""
+        """Return what WireGuard reports about each peer, by public key. Raises HelperRefused if the helper can't read
+        the device, or if its description is invalid."""
         description = await self._read(Topic.COUNTERS)
         try:
             return self._parser.parse(description)
@@ -146,11 +152,12 @@ class HelperClient:
 
     async def set_address(self, attempt: int) -> Address:
         """Give this node the `attempt`-th overlay address derived from its name, or else the one set by `--address`,
-        and return it. The refusal is EADDRNOTAVAIL if that address can't be used on this host."""
+        and return it. Raises HelperRefused with EADDRNOTAVAIL if that address can't be used on this host."""
         return ip_address(await self._request(Op.SET_ADDR, attempt if attempt <= MAX_ATTEMPT else 0))
 
     async def set_peers(self, *peers: Peer) -> list[PeerVerdict]:
-        """Set up to MAX_PEER_RECORDS peers in turn, and return the verdicts. A failure ends that at any of them."""
+        """Set up to MAX_PEER_RECORDS peers in turn, and return the verdicts. If this raises HelperRefused, the helper
+        may have stopped at any of them."""
         return list(map(PeerVerdict, await self._request(Op.SET_PEER, *peers)))
 
     async def drop_peer(self, public_key: bytes, *, is_forgotten: bool = False) -> None:
@@ -158,7 +165,8 @@ class HelperClient:
         await self._request(Op.DROP_PEER, public_key, is_forgotten)
 
     async def write_hosts(self) -> None:
-        """End a series of changes. The refusal is ESTALE if the hosts file has been replaced."""
+        """Have the helper write the hosts file, which ends a series of changes. Raises HelperRefused with ESTALE if
+        that file has been replaced."""
         await self._request(Op.WRITE_HOSTS)
 
     async def revoke(self, public_key: bytes, signature: bytes) -> None:
@@ -174,6 +182,7 @@ class HelperClient:
         self._connection.close()
 
     async def _read(self, topic: Topic) -> bytes:
+        """Return all of the helper's data on `topic`, which arrives in chunks."""
         data = b""
         async with self._reading_lock:  # offset 0 takes a new snapshot, so two readings must not interleave
             while True:
@@ -183,28 +192,37 @@ class HelperClient:
                     return data
 
     async def _request(self, op: Op, *fields: object) -> bytes:
+        """Send a request once the previous one has been answered, and return the result in its reply. Raises HelperGone
+        if the connection is lost, and HelperRefused if the reply has an errno."""
         async with self._request_lock:
             if self._pending_reply is not None and not self._pending_reply.done():
-                await asyncio.shield(self._pending_reply)  # its caller was cancelled, and it must not be taken for ours
+                # The caller of the previous request was cancelled, and its reply must not be taken for ours.
+                await asyncio.shield(self._pending_reply)
             if self.gone.done():
                 raise HelperGone(self.gone.result())
             if self._has_sent_bye:  # `wesher status` can ask at any moment, but to the helper this would be a violation
                 raise HelperRefused(op, ENODEV)
+
             self._has_sent_bye = op is Op.BYE
-            request = encode_request(op, *fields)
-            self.request_count += 1
-            self.request_bytes += len(request)
-            self._pending_reply = asyncio.get_running_loop().create_future()
-            try:
-                self._connection.send(request)
-            except OSError as error:
-                self._disconnect(error.strerror or "send failed")
-            errno, result = await asyncio.shield(self._pending_reply)
+            reply = self._send_request(encode_request(op, *fields))
+            errno, result = await asyncio.shield(reply)
+
         if errno == _GONE:
             raise HelperGone(self.gone.result())
         if errno:
             raise HelperRefused(op, errno)
         return result
+
+    def _send_request(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
+        """Send an encoded request, and return the future that gets the errno and the result of its reply."""
+        self.request_count += 1
+        self.request_bytes += len(request)
+        self._pending_reply = asyncio.get_running_loop().create_future()
+        try:
+            self._connection.send(request)
+        except OSError as error:
+            self._disconnect(error.strerror or "send failed")
+        return self._pending_reply
 
     def _on_readable(self) -> None:
         """Receive and dispatch one message. Disconnect on end of file, an error or another version."""
@@ -218,11 +236,12 @@ class HelperClient:
         if not data:
             self._disconnect("the helper has exited")
             return
+
         version, subject, errno = protocol.REPLY.unpack_from(data)
         if version != protocol.VERSION:
             self._complete_request(EPROTONOSUPPORT)
             self._disconnect("the helper is running a different version")
-        elif subject in LAYOUTS:
+        elif subject in LAYOUTS:  # a reply names the operation of its request
             self._complete_request(errno, data[protocol.REPLY.size :])
         else:
             self._on_event(Event(subject))

@@ -55,7 +55,8 @@ class HelperSession:
 
 
 async def open_session(config: AgentConfig, saved: SavedState, helper: HelperClient) -> HelperSession:
-    """Read the helper's options, check them, read its peers and set the address. Raises SessionError or HelperGone."""
+    """Read the helper's options, check them, read its peers and set the address. Raises SessionError if the helper
+    can't be used, has other options or accepts no address, and HelperGone if the connection is lost."""
     pinned = await _read_greeting(config, helper)
     _check_options(config, pinned)
     active_peers = {peer.name: peer for peer in await helper.read_active_peers()}
@@ -67,17 +68,27 @@ async def open_session(config: AgentConfig, saved: SavedState, helper: HelperCli
 async def _set_own_address(
     config: AgentConfig, saved: SavedState, helper: HelperClient, pinned: PinnedPolicy
 ) -> tuple[Address, AddressClaim]:
-    """Take the address set by `--address`, or else the first derived one that this host can use, starting with the
-    one from the last run. Raises SessionError or HelperGone."""
+    """Take the address set by `--address`, or else a derived one, and return it with this node's claim to it. Raises
+    SessionError if the helper refuses that address, or all the derived ones."""
     is_fixed = pinned.address is not None
     claim = restore_address_claim(saved, pinned.node_name, seconds_since_2020(), pinned=is_fixed)
-    if is_fixed:
-        try:
-            return await helper.set_address(claim.attempt), claim
-        except HelperRefused as refusal:
-            raise SessionError(
-                f"the helper's --address cannot be used here: {refusal}; choose one outside this host's local networks"
-            ) from None
+    if not is_fixed:
+        return await _set_derived_address(config, helper, pinned, claim)
+
+    try:
+        address = await helper.set_address(claim.attempt)
+    except HelperRefused as refusal:
+        raise SessionError(
+            f"the helper's --address cannot be used here: {refusal}; choose one outside this host's local networks"
+        ) from None
+    return address, claim
+
+
+async def _set_derived_address(
+    config: AgentConfig, helper: HelperClient, pinned: PinnedPolicy, claim: AddressClaim
+) -> tuple[Address, AddressClaim]:
+    """Take the first address derived from this node's name that this host can use, starting with the one in the last
+    run's `claim`. Return it with the claim to it. Raises SessionError if there is none."""
     reason = "each is inside a local network, or is the first or last address of the net"
     own_subnets = [route.network for route in config.routes]
     for attempt in order_first_attempts(pinned.own_range, pinned.node_name, claim.attempt, own_subnets):
@@ -88,10 +99,12 @@ async def _set_own_address(
                 continue
             reason = str(refusal)
             break
+
         if attempt != claim.attempt:
             claim = AddressClaim(attempt, seconds_since_2020())
             log.warning("switching to overlay address %s, because the previous one cannot be used here", address)
         return address, claim
+
     fix = "set a different --overlay-net" if pinned.address_range is None else "use a token with a different --range"
     raise SessionError(
         f"none of the overlay addresses for {pinned.node_name} in {pinned.own_range} can be used here: {reason}; {fix}"
@@ -99,11 +112,13 @@ async def _set_own_address(
 
 
 async def _read_greeting(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
-    """Return the helper's greeting, logging a warning if it is slow. Raises SessionError or HelperGone."""
+    """Return the helper's greeting, logging a warning if it is slow. Raises SessionError if the helper has another
+    version, or if a separate helper closes the connection. If any other helper does, this raises HelperGone."""
     reply = asyncio.ensure_future(helper.read_greeting())
     await asyncio.wait({reply}, timeout=HELPER_WARNING_DELAY_S)
     if not reply.done():  # the service manager may be holding the socket for a helper that keeps failing
         log.warning("the helper is not responding: it may be failing to start, or serving another agent; see its log")
+
     try:
         return await reply
     except HelperRefused:
@@ -120,7 +135,7 @@ async def _read_greeting(config: AgentConfig, helper: HelperClient) -> PinnedPol
 def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
     """Raise SessionError if an option that was passed to the agent has a different value in the helper. A node name
     that differs from the host name only gets a warning, unless an owner makes that normal."""
-    theirs = {
+    helper_options = {
         "interface": pinned.interface,
         "overlay-net": pinned.overlay_net,
         "wireguard-port": pinned.wireguard_port,
@@ -134,9 +149,11 @@ def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
         "unsigned": pinned.unsigned,
         "accept-routes": pinned.accept_routes,
     }
-    for name, ours in config.expected_pinned_options:
-        if ours != (value := describe_value(theirs[name])):
-            raise SessionError(_describe_difference(name, ours, value), is_usage_error=True)
+    for name, agent_value in config.expected_pinned_options:
+        helper_value = describe_value(helper_options[name])
+        if agent_value != helper_value:
+            raise SessionError(_describe_difference(name, agent_value, helper_value), is_usage_error=True)
+
     if config.has_separate_helper and not pinned.owners and socket.gethostname() != pinned.node_name:
         log.warning(
             "this node is named %s in the mesh, not %s, because the helper sets the name; see its --node-name",
@@ -145,12 +162,12 @@ def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
         )
 
 
-def _describe_difference(name: str, ours: str, theirs: str) -> str:
-    """Return the error for an option whose value is `ours` in the agent and `theirs` in the helper. An empty value
-    means that the option isn't set."""
+def _describe_difference(name: str, agent_value: str, helper_value: str) -> str:
+    """Return the error for an option on which the agent and the helper disagree. An empty value means that the option
+    isn't set."""
     fix = "set the same value for both, then restart them"
-    if not theirs:
+    if not helper_value:
         return f"--{name} is set for the agent but not for the helper; {fix}"
-    if not ours:
+    if not agent_value:
         return f"--{name} is set for the helper but not for the agent; {fix}"
-    return f"--{name} is {ours} for the agent but {theirs} for the helper; {fix}"
+    return f"--{name} is {agent_value} for the agent but {helper_value} for the helper; {fix}"
