@@ -79,34 +79,36 @@ class GoSessionRenewal:
 
     async def run(self) -> None:
         """Renew the sessions after each change, until cancelled. Raises HelperGone."""
-        first, *others = REQUEST_INTERVALS_S
+        first_wait_s, *later_waits_s = REQUEST_INTERVALS_S
         while True:
             await self._changed.wait()
             self._changed.clear()
-            await asyncio.sleep(first)
+            await asyncio.sleep(first_wait_s)
             if all(has_claim(member.meta) for member in self._node.get_live_others()):
-                continue
+                continue  # none of them is a Go member
+
             await self._renew()
-            for seconds in others:
-                await wait_for_event(self._changed, seconds)
+            for wait_s in later_waits_s:
+                await wait_for_event(self._changed, wait_s)
                 if self._changed.is_set():
-                    break
+                    break  # another change starts the series over
                 await self._renew()
 
     async def _renew(self) -> None:
         """Ask each Go peer to ping this node or, if this node is hidden, reset those whose tunnels are silent."""
         peers = self._peer_sync.active_peers
-        members = [one for one in self._node.get_live_others() if one.name in peers and not has_claim(one.meta)]
-        if not members:
+        live_members = self._node.get_live_others()
+        go_members = [member for member in live_members if member.name in peers and not has_claim(member.meta)]
+        if not go_members:
             return
+
         if self._node.identity.is_hidden:
-            self._peer_sync.path_monitor.reset(
-                await self._probe_for_silent_peers([peers[member.name] for member in members])
-            )
-            return
-        for member in members:
-            self._node.request_ping(member, Endpoint(self._local_node.session.address, DISCARD_PORT))
-        self._gossip.process_output()
+            silent_peers = await self._probe_for_silent_peers([peers[member.name] for member in go_members])
+            self._peer_sync.path_monitor.reset(silent_peers)
+        else:
+            for member in go_members:
+                self._node.request_ping(member, Endpoint(self._local_node.session.address, DISCARD_PORT))
+            self._gossip.process_output()
 
     async def _probe_for_silent_peers(self, peers: Collection[Peer]) -> list[Peer]:
         """Send a packet to each of `peers`, and return those from which nothing arrives in time."""

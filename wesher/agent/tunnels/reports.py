@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
@@ -85,7 +85,16 @@ class TunnelStatusCache:
 
 def compute_handshake_age(tunnel: PeerStatus | None) -> int | None:
     """Return the seconds since the tunnel's last handshake, or None if it has never had one."""
-    return max(0, round(time.time() - tunnel.last_handshake)) if tunnel is not None and tunnel.last_handshake else None
+    if tunnel is None or not tunnel.last_handshake:
+        return None
+    return max(0, round(time.time() - tunnel.last_handshake))
+
+
+class _Reading(NamedTuple):
+    """How many bytes had been received from a member at some time."""
+
+    taken_at: float
+    rx_bytes: int
 
 
 @dataclass(eq=False)
@@ -100,17 +109,19 @@ class TunnelReporter:
     _explain_absence: Callable[[str], str]
     """Given a name, returns the encoded fault that makes this node ignore that node's gossip, or an empty string."""
     _running: dict[_Request, asyncio.Task[None]] = field(default_factory=dict, init=False)
-    _received: dict[str, tuple[float, int]] = field(default_factory=dict, init=False)
-    """The time of the last report on each member, and the bytes received from it by then."""
+    _received: dict[str, _Reading] = field(default_factory=dict, init=False)
+    """The reading for the last report on each member, by name."""
 
     def on_report_requested(self, request: _Request) -> None:
         """Start building a report, unless too many are running. Members that ask for the same report share one."""
         has_room = isinstance(request, HandshakeRequest) or len(self._running) < MAX_RUNNING_REPORTS
         if has_room and request not in self._running:
-            task = self._running[request] = asyncio.create_task(self._send_report(request))
+            task = asyncio.create_task(self._send_report(request))
+            self._running[request] = task
             task.add_done_callback(lambda _: self._running.pop(request))
 
     async def _send_report(self, request: _Request) -> None:
+        """Build the report that `request` asks for, and hand it to gossip, which answers the members that wait."""
         report: Sequence[ExtensionMessage]
         try:
             if isinstance(request, HandshakeRequest):
@@ -127,27 +138,47 @@ class TunnelReporter:
     async def build_report(self, name: str, destination: Address | None = None) -> TunnelReport:
         """Describe how this node reaches the member `name`, which takes up to MAX_DIAL_TIMEOUT_S. During a tunnel
         test, also send a packet back to it. Raises HelperGone."""
-        member = next((member for member in self._node.members() if member.name == name), None)
-        is_tcp_open = None if member is None else await self._probe_tcp_port(member)
+        member = self._find_member(name)
+        is_tcp_open = None
+        if member is not None:
+            is_tcp_open = await self._probe_tcp_port(member)
+
         peer = self._peer_sync.active_peers.get(name)
-        tunnel = None if peer is None else (await self._tunnels.read_tunnels()).get(peer.public_key)
-        if peer is not None and tunnel is not None and self._track_received_bytes(name, tunnel.rx_bytes):
-            send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+        tunnel = None
+        open_ports = None
+        if peer is not None:
+            tunnels = await self._tunnels.read_tunnels()
+            tunnel = tunnels.get(peer.public_key)
+            open_ports = _list_open_ports(self._local_node.session.pinned, peer, destination)
+
+        source_ip = None
+        if peer is not None and tunnel is not None:
+            source_ip = _find_unexpected_source(peer, tunnel)
+            if self._track_received_bytes(name, tunnel.rx_bytes):
+                send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+
         return TunnelReport(
             handshake_age=compute_handshake_age(tunnel),
             rx_bytes=0 if tunnel is None else tunnel.rx_bytes,
             tx_bytes=0 if tunnel is None else tunnel.tx_bytes,
             missed_pings=self._node.missed_pings.get(name, 0),
             is_tcp_open=is_tcp_open,
-            source_ip=None if peer is None or tunnel is None else _find_unexpected_source(peer, tunnel),
+            source_ip=source_ip,
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
-            open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned, peer, destination),
+            open_ports=open_ports,
         )
+
+    def _find_member(self, name: str) -> Member | None:
+        for member in self._node.members():
+            if member.name == name:
+                return member
+        return None
 
     async def _probe_tcp_port(self, member: Member) -> bool:
         """Return whether a member accepts connections on its gossip port. Nothing is sent, so this costs it little."""
+        timeout_s = min(DIAL_TIMEOUT_S + self._node.get_lag(member.name), MAX_DIAL_TIMEOUT_S)
         try:
-            async with asyncio.timeout(min(DIAL_TIMEOUT_S + self._node.get_lag(member.name), MAX_DIAL_TIMEOUT_S)):
+            async with asyncio.timeout(timeout_s):
                 await self._gossip.dialler.connect(HangUp, self._node.locate(member))
         except OSError:
             return False
@@ -159,21 +190,29 @@ class TunnelReporter:
         If so, the caller sends a packet back, because its firewall may be dropping the member's test packets. It must
         never send first: that opens many firewalls for a while, and the test would then miss a closed port."""
         now = monotonic()
-        self._received = {peer: seen for peer, seen in self._received.items() if now - seen[0] < TEST_INTERVAL_S}
-        _, before = self._received.get(name, (now, rx_bytes))
-        self._received[name] = now, rx_bytes
-        return rx_bytes != before
+        self._received = {
+            member_name: reading
+            for member_name, reading in self._received.items()
+            if now - reading.taken_at < TEST_INTERVAL_S
+        }
+
+        previous = self._received.get(name)
+        self._received[name] = _Reading(now, rx_bytes)
+        return previous is not None and previous.rx_bytes != rx_bytes
 
     def _explain_missing_tunnel(self, name: str, *, is_known: bool) -> str:
         """Return the encoded fault that explains why there is no working tunnel to `name`, or an empty string."""
-        refusals = (refusal.peer_reason for refusal in self._peer_sync.refused if refusal.name == name)
         is_active = name in self._peer_sync.active_peers  # even if the member has failed and gossip has dropped it
-        if not is_active and (absence := self._explain_absence(name)):
-            return absence
-        if not is_active and not is_known:
-            return Fault.NOT_A_MEMBER.encode()
-        if reason := next(refusals, ""):
-            return reason
+        if not is_active:
+            absence = self._explain_absence(name)
+            if absence:
+                return absence
+            if not is_known:
+                return Fault.NOT_A_MEMBER.encode()
+
+        refusals = [refusal for refusal in self._peer_sync.refused if refusal.name == name]
+        if refusals and refusals[0].peer_reason:
+            return refusals[0].peer_reason
         if name in self._local_node.members_unable_to_read:
             return Fault.METADATA_UNREAD.encode()
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
@@ -189,16 +228,28 @@ def _list_open_ports(
     pinned: PinnedPolicy, peer: Peer, destination: Address | None
 ) -> tuple[tuple[int, int], ...] | None:
     """Return the ranges of ports that the access rules open to `peer`, or None if it may send anything."""
-    rules = leave_out_guests(pinned.allow, pinned.guests)
-    own = [rule for rule in rules if matches_name(rule.names, peer.name) and is_open_to(rule, destination)]
-    if not pinned.allow or any(not rule.ports for rule in own):
+    if not pinned.allow:
         return None
-    return tuple(ports for rule in own for ports in rule.ports)
+    rules = leave_out_guests(pinned.allow, pinned.guests)
+    peer_rules = [rule for rule in rules if matches_name(rule.names, peer.name) and is_open_to(rule, destination)]
+
+    port_ranges: list[tuple[int, int]] = []
+    for rule in peer_rules:
+        if not rule.ports:  # such a rule opens everything
+            return None
+        port_ranges += rule.ports
+    return tuple(port_ranges)
 
 
 def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
-    """Return the address that a peer's packets come from, if it isn't the advertised one. A hidden peer advertises
-    none. WireGuard is the better witness here: a stranger can replay gossip from any address, but not tunnel
-    packets. Those that come over TCP have the source 127.0.0.1."""
-    is_expected = tunnel.endpoint != LOOPBACK and (peer.endpoint in (LEARNED, tunnel.endpoint) or peer.port != 0)
-    return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
+    """Return the address that a peer's packets come from, if it isn't the advertised one.
+
+    WireGuard is a better witness than gossip here: a stranger can replay gossip from any address, but not tunnel
+    packets."""
+    if not tunnel.last_handshake:
+        return None
+    if tunnel.endpoint == LOOPBACK:  # packets that come over TCP have the source 127.0.0.1
+        return tunnel.endpoint
+    if peer.endpoint == LEARNED or peer.port != 0:  # a hidden peer, or a path that isn't to the advertised address
+        return None
+    return None if tunnel.endpoint == peer.endpoint else tunnel.endpoint

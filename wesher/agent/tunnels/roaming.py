@@ -44,40 +44,50 @@ class Roaming:
         self._was_away = False
 
     def request_test(self, *, was_away: bool) -> None:
-        """Unless the host `was_away`, a tunnel that has worked so far probably still does, and gets more time."""
+        """Have the task test the tunnels. Unless the host `was_away`, a tunnel that has worked so far probably still
+        does, and gets more time to answer."""
         self._was_away |= was_away
         self._requested.set()
 
     async def run(self) -> None:
-        """Run until cancelled. Raises HelperGone."""
+        """Test the tunnels whenever that is requested, until cancelled. Raises HelperGone."""
         while True:
             await self._requested.wait()
             self._requested.clear()
             await self._test_tunnels()
 
     async def _test_tunnels(self) -> None:
+        """Send test packets into each tunnel until it answers, and reopen those that miss their deadline."""
         await self._monitor.read_counters_now()  # what has arrived so far may have come over the last network
-        began_at, waiting = monotonic(), self._monitor.list_reopenable_peers()
-        deadlines = {peer.name: began_at + self._choose_patience(peer) for peer in waiting}
-        while waiting:
-            for peer in waiting:
+        began_at = monotonic()
+        waiting_peers = self._monitor.list_reopenable_peers()
+        deadlines = {peer.name: began_at + self._choose_patience(peer) for peer in waiting_peers}
+
+        while waiting_peers:
+            for peer in waiting_peers:
                 self._send_test_packets(peer)
             await asyncio.sleep(TEST_PACKET_INTERVAL_S)
+
             now = monotonic()
             await self._monitor.read_counters_now()
             if self._requested.is_set() or not find_default_route_sources():
                 return  # the network has changed again, so silence proves nothing
-            silent = [peer for peer in waiting if not self._has_answered(peer, since=began_at)]
-            self._reopen([peer for peer in silent if now >= deadlines[peer.name]])
-            waiting = [peer for peer in silent if now < deadlines[peer.name]]
+
+            silent_peers = [peer for peer in waiting_peers if not self._has_answered(peer, since=began_at)]
+            overdue_peers = [peer for peer in silent_peers if now >= deadlines[peer.name]]
+            self._reopen(overdue_peers)
+            waiting_peers = [peer for peer in silent_peers if now < deadlines[peer.name]]
         self._was_away = False
 
     def _choose_patience(self, peer: Peer) -> float:
+        """Return how many seconds the peer has to answer."""
         is_trusted = not self._was_away and self._monitor.is_working(peer.public_key)
-        return (BRIEF_PATIENCE_S if is_trusted else MIN_PATIENCE_S) + 2 * self._node.estimate_round_trip(peer.name)
+        patience_s = BRIEF_PATIENCE_S if is_trusted else MIN_PATIENCE_S
+        return patience_s + 2 * self._node.estimate_round_trip(peer.name)
 
     def _send_test_packets(self, peer: Peer) -> None:
-        """Ask both the peer's kernel, which a firewall may silence, and its agent, which may be down."""
+        """Provoke an answer from both the peer's kernel, which a firewall may silence, and its agent, which may be
+        down."""
         if send_into_tunnel(peer.overlay_addr, self._local_node.session.address):
             agent = Endpoint(peer.overlay_addr, self._node.identity.port)
             self._gossip.send(agent, encode_traversal(Probe(wants_answer=True)))

@@ -1,4 +1,6 @@
-"""The task that tests whether tunnels carry full-sized packets. paths/mtu.py has the rules."""
+"""The task that tests whether tunnels carry full-sized packets.
+
+A path that does is *wide*, and one that drops them is *narrow*. paths/mtu.py has the rules."""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
@@ -37,12 +39,20 @@ log = logging.getLogger("agent")
 
 @dataclass(eq=False)
 class _Test:
-    """Only echoes with its random `token` count, so a peer can't prolong a test without receiving the packets."""
+    """One test of a tunnel. Only echoes with its random `token` count, so a peer can't prolong a test without
+    receiving the packets."""
 
     measurement: Measurement
     token: int
     answered: asyncio.Event = field(default_factory=asyncio.Event)
     is_over: bool = False
+
+    def on_echo(self, echo: SizeProbe, source: Endpoint) -> None:
+        if echo.token != self.token or self.is_over:
+            return
+        self.measurement.on_echo(echo.length + _UDP_HEADER_BYTES[source.ip.version], echo.mtu)
+        if self.measurement.is_round_answered:
+            self.answered.set()
 
 
 @dataclass(eq=False, slots=True)
@@ -53,8 +63,14 @@ class _Tunnel:
     status: PeerStatus | None = None  # at the last reading
 
 
+class _DueTest(NamedTuple):
+    tunnel: _Tunnel
+    endpoint: Address  # the one that WireGuard sends to
+
+
 class SizeTester:
-    """Tests the tunnels against `mtu`, gives `paths` the verdicts, and answers the peers' tests. `port` is gossip's."""
+    """Tests the tunnels against `mtu`, passes the results to `path_monitor`, and answers the peers' tests. `port` is
+    the gossip port."""
 
     def __init__(self, gossip: GossipTransport, path_monitor: PathMonitor, rng: Random, *, mtu: int, port: int) -> None:
         self._gossip = gossip
@@ -70,13 +86,17 @@ class SizeTester:
         """The encoded fault if some tunnels have no wide path, else "". Relayed tunnels are left out while there are
         others, because they are usually narrow for the same reason, and the same fix cures them."""
         narrow = [tunnel for tunnel in self._tunnels.values() if tunnel.watch.settled != WIDE]
-        narrow = [tunnel for tunnel in narrow if not tunnel.peer.relay_port] or narrow
         if not narrow:
             return ""
+        unrelayed = [tunnel for tunnel in narrow if not tunnel.peer.relay_port]
+        if unrelayed:
+            narrow = unrelayed
+
         width = int(min(tunnel.watch.settled for tunnel in narrow))
         is_too_low = narrow[0].peer.overlay_addr.version == 6 and width < MIN_MTU_IPV6
         fault = Fault.NO_PATH_FOR_IPV6 if is_too_low else Fault.NO_WIDE_PATH
-        return fault.encode(encode_names(sorted(tunnel.peer.name for tunnel in narrow)), width)
+        names = sorted(tunnel.peer.name for tunnel in narrow)
+        return fault.encode(encode_names(names), width)
 
     async def run(self) -> None:
         """Finish and start tests at each reading of WireGuard's counters, until cancelled. A test lies between two
@@ -92,59 +112,90 @@ class SizeTester:
                 task.cancel()
 
     def on_probe(self, probe: SizeProbe, source: Endpoint) -> None:
+        """Record the echo of a probe that this node has sent, or else echo the peer's probe."""
         tunnel = self._tunnels.get(self._path_monitor.get_name(source.ip) or "")
-        test = None if tunnel is None else tunnel.test
-        if not probe.is_echo:
-            self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
-            is_idle = test is None or test.is_over
-            if tunnel and is_idle and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
-                self._path_monitor.request_reading()
-        elif test is not None and test.token == probe.token and not test.is_over:
-            test.measurement.on_echo(probe.length + _UDP_HEADER_BYTES[source.ip.version], probe.mtu)
-            if test.measurement.is_round_answered:
-                test.answered.set()
+        if probe.is_echo:
+            if tunnel is not None and tunnel.test is not None:
+                tunnel.test.on_echo(probe, source)
+            return
+
+        self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
+
+        # The peer's test may call for one from this end, which would start at the next reading.
+        if tunnel is None:
+            return
+        is_idle = tunnel.test is None or tunnel.test.is_over
+        if is_idle and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
+            self._path_monitor.request_reading()
 
     def _update_tunnels(self) -> None:
-        before, self._tunnels = self._tunnels, {}
+        """Keep a record for each testable peer, for as long as its key and its address stay the same."""
+        former_tunnels = self._tunnels
+        self._tunnels = {}
         for peer in self._path_monitor.list_testable_peers():
-            tunnel = before.get(peer.name)
+            tunnel = former_tunnels.get(peer.name)
             if tunnel is None or (tunnel.peer is not peer and _identify(tunnel.peer) != _identify(peer)):
                 tunnel = _Tunnel(peer)
-            tunnel.peer, self._tunnels[peer.name] = peer, tunnel
+            tunnel.peer = peer
+            self._tunnels[peer.name] = tunnel
 
     def _finish_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
+        """Pass the result of each test that is over to the path monitor, and log the paths that have become narrow."""
         for tunnel in self._tunnels.values():
             if tunnel.test is None or not tunnel.test.is_over:
                 continue
-            peer, watch, test, tunnel.test = tunnel.peer, tunnel.watch, tunnel.test, None
-            status = statuses.get(peer.public_key)
-            if status and status.endpoint and watch.finish(test.measurement.width, status.endpoint, now):
-                self._path_monitor.on_measured(peer.public_key, status.endpoint, watch.width)
-                if watch.width not in (WIDE, test.measurement.last_width):
-                    log.info("tunnel to %a: this path drops packets larger than %d bytes", peer.name, watch.width)
+            measurement = tunnel.test.measurement
+            tunnel.test = None
+
+            status = statuses.get(tunnel.peer.public_key)
+            if status is None or status.endpoint is None:
+                continue
+            is_conclusive = tunnel.watch.finish(measurement.width, status.endpoint, now)
+            if not is_conclusive:
+                continue
+
+            width = tunnel.watch.width
+            self._path_monitor.on_measured(tunnel.peer.public_key, status.endpoint, width)
+            if width not in (WIDE, measurement.last_width):
+                log.info("tunnel to %a: this path drops packets larger than %d bytes", tunnel.peer.name, width)
 
     def _start_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
-        gossip_bytes, self._gossip.tunnelled_bytes = self._gossip.tunnelled_bytes, Counter()
-        due = []
-        for tunnel in self._tunnels.values():
-            status = statuses.get(tunnel.peer.public_key)
-            if status is not None and status.endpoint is not None and status.last_handshake:
-                if status is not tunnel.status:
-                    tunnel.status = status
-                    tunnel.watch.observe(status.tx_bytes, gossip_bytes[tunnel.peer.overlay_addr], self._mtu)
-                # The route to a relayed peer has a lower MTU, which would hide that a direct path is narrow.
-                has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
-                if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
-                    due.append((tunnel, status.endpoint))
-        due.sort(key=lambda one: (not one[0].watch.is_urgent, one[0].watch.tested_at))
-        for tunnel, endpoint in due[: MAX_RUNNING_TESTS - len(self._tasks)]:
-            tunnel.test = _Test(tunnel.watch.begin(endpoint, self._mtu, now), self._rng.getrandbits(32))
+        """Start as many of the due tests as there is room for: first the urgent ones, then the longest untested."""
+        due_tests = self._observe_tunnels(statuses, now)
+        due_tests.sort(key=lambda due: (not due.tunnel.watch.is_urgent, due.tunnel.watch.tested_at))
+
+        room = MAX_RUNNING_TESTS - len(self._tasks)
+        for tunnel, endpoint in due_tests[:room]:
+            measurement = tunnel.watch.begin(endpoint, self._mtu, now)
+            tunnel.test = _Test(measurement, token=self._rng.getrandbits(32))
             task = asyncio.create_task(self._send_rounds(tunnel.test, Endpoint(tunnel.peer.overlay_addr, self._port)))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
+    def _observe_tunnels(self, statuses: Mapping[bytes, PeerStatus], now: float) -> list[_DueTest]:
+        """Tell each tunnel's watch how much has been sent, and how much of that was gossip. Return the due tests."""
+        gossip_bytes = self._gossip.tunnelled_bytes
+        self._gossip.tunnelled_bytes = Counter()
+
+        due_tests = []
+        for tunnel in self._tunnels.values():
+            status = statuses.get(tunnel.peer.public_key)
+            if status is None or status.endpoint is None or not status.last_handshake:
+                continue
+            if status is not tunnel.status:  # an idle tunnel's status remains the same object
+                tunnel.status = status
+                tunnel.watch.observe(status.tx_bytes, gossip_bytes[tunnel.peer.overlay_addr], self._mtu)
+
+            # The route to a relayed peer has a lower MTU, which would hide that a direct path is narrow.
+            has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
+            if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
+                due_tests.append(_DueTest(tunnel, status.endpoint))
+        return due_tests
+
     async def _send_rounds(self, test: _Test, to: Endpoint) -> None:
-        measurement, header_bytes = test.measurement, _UDP_HEADER_BYTES[to.ip.version]
+        """Send rounds of probes, in the sizes that the test's measurement asks for, until it asks for no more."""
+        measurement = test.measurement
+        header_bytes = _UDP_HEADER_BYTES[to.ip.version]
         while sizes := measurement.begin_round():
             test.answered.clear()
             for size in sizes:
@@ -152,8 +203,9 @@ class SizeTester:
                 self._gossip.send(to, encode_traversal(probe))
             await wait_for_event(test.answered, MAX_ROUND_S)
             await asyncio.sleep(MIN_ROUND_S)  # for the rest of the round's echoes
+
         test.is_over = True
-        if measurement.width not in (None, WIDE):
+        if measurement.width not in (None, WIDE):  # a narrow path shouldn't wait for the next regular reading
             self._path_monitor.request_reading()
 
 

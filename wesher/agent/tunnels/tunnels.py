@@ -64,28 +64,33 @@ class Tunnels:
         gateways: SubnetGateways,
         explain_absence: Callable[[str], str],
     ) -> None:
-        config, node, gossip, local_node = core.config, core.node, core.gossip, core.local_node
-        session, subnets = local_node.session, [route.network for route in config.routes]
-        alive_since = seconds_since_2020() - config.retain_failed
         self._core = core
+        config = core.config
+        node = core.node
+        gossip = core.gossip
+        local_node = core.local_node
+        session = local_node.session
+
+        alive_since = seconds_since_2020() - config.retain_failed
         self._retained = RetainedPeers(config.retain_failed, node.is_takeover_pending)
         self._retained.adopt(restore_saved_peers(saved_nodes, session.pinned, alive_since=alive_since))
         self._retained.adopt(session.active_peers.values())
         self.peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, core.known_nodes)
-        self.puncher = HolePuncher(
-            node, local_node, gossip, self.peer_sync.path_monitor, is_enabled=config.allows_direct
-        )
-        self.sizes = SizeTester(
-            gossip, self.peer_sync.path_monitor, core.rng, mtu=session.pinned.mtu, port=node.identity.port
-        )
-        self.roaming = Roaming(node, local_node, gossip, self.peer_sync.path_monitor)
-        self.recovery = HandshakeRecovery(node, local_node, self.peer_sync.path_monitor)
+
+        path_monitor = self.peer_sync.path_monitor
+        self.puncher = HolePuncher(node, local_node, gossip, path_monitor, is_enabled=config.allows_direct)
+        self.sizes = SizeTester(gossip, path_monitor, core.rng, mtu=session.pinned.mtu, port=node.identity.port)
+        self.roaming = Roaming(node, local_node, gossip, path_monitor)
+        self.recovery = HandshakeRecovery(node, local_node, path_monitor)
+
+        own_subnets = [route.network for route in config.routes]
         self.conflicts = AddressConflictResolver(
-            helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
+            helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), own_subnets
         )
         self.status = TunnelStatusCache(helper, self.peer_sync)
         self.reporter = TunnelReporter(node, gossip, local_node, self.peer_sync, self.status, explain_absence)
         self._go_sessions = GoSessionRenewal(node, gossip, local_node, helper, self.peer_sync)
+
         self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
         self._rendezvous: Rendezvous | None = None
         gossip.tunnel_index = read_interface_index(session.pinned.interface)
@@ -93,15 +98,17 @@ class Tunnels:
 
     def start_relay(self) -> None:
         """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
-        gossip, session, indexes = self._core.gossip, self._core.local_node.session, self._relay_indexes
-        gossip.relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
+        gossip = self._core.gossip
+        session = self._core.local_node.session
+        gossip.relay = PacketRelay(session.pinned.wireguard_port, self._relay_indexes.load(), self._relay_indexes.add)
         gossip.on_carrier = self.peer_sync.path_monitor.carriers.accept
         self._rendezvous = Rendezvous(gossip.relay, gossip, self.status)
         gossip.set_relay_clients(session.active_peers.values())
         self._core.local_node.advertise()
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
-        return [
+        """Return the coroutines that the agent has to run. The relay's is among them only after `start_relay`."""
+        coroutines = [
             self.peer_sync.run(),
             self.peer_sync.watch_counters(),
             self.peer_sync.watch_helper(),
@@ -110,16 +117,18 @@ class Tunnels:
             self.sizes.run(),
             self.roaming.run(),
             self.recovery.run(),
-            *([self._rendezvous.run()] if self._rendezvous else []),
-            self.conflicts.run(),
-            self._go_sessions.run(),
-            self._relay_indexes.keep_saving(),
         ]
+        if self._rendezvous is not None:
+            coroutines.append(self._rendezvous.run())
+        coroutines += [self.conflicts.run(), self._go_sessions.run(), self._relay_indexes.keep_saving()]
+        return coroutines
 
     def on_event(self, event: Event) -> None:
         """Resync after membership changes, recheck the paths that `event` puts in doubt, and answer report requests."""
-        peer_sync, path_monitor = self.peer_sync, self.peer_sync.path_monitor
         self._go_sessions.on_event(event)
+
+        peer_sync = self.peer_sync
+        path_monitor = peer_sync.path_monitor
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
                 peer_sync.request_sync()
@@ -138,12 +147,15 @@ class Tunnels:
             case AddressesChanged():
                 peer_sync.request_sync()
             case PushPullFinished() if not event.failure:
-                if event.responder:
-                    path_monitor.doubt(event.responder)
-                self._retained.on_push_pull(monotonic())
-                peer_sync.request_sync()
+                self._on_push_pull_succeeded(event)
             case ReportRequested(HandshakeRequest() | TunnelRequest() | RulesRequest() as request):
                 self.reporter.on_report_requested(request)
+
+    def _on_push_pull_succeeded(self, event: PushPullFinished) -> None:
+        if event.responder:
+            self.peer_sync.path_monitor.doubt(event.responder)
+        self._retained.on_push_pull(monotonic())
+        self.peer_sync.request_sync()
 
     def _on_traversal_message(self, message: TraversalMessage, source: Endpoint) -> None:
         if source.port != self._core.node.identity.port:

@@ -1,4 +1,6 @@
-"""The task that advertises which peers ignore this node's handshakes, and resets the peers that say so of this node.
+"""The task that gets handshakes accepted again after a node's clock has gone back.
+
+It advertises which peers ignore this node's handshakes, and resets the peers that say the same of this node.
 mesh/unanswered.py has the reason and the rules."""
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ MIN_ADVERTISING_INTERVAL_S: Final = 5.0  # each change is gossiped to the whole 
 
 
 class HandshakeRecovery:
-    """Works with the readings that `path_monitor` takes anyway."""
+    """The task itself. It needs no readings of WireGuard's counters beyond those that `path_monitor` takes anyway."""
 
     def __init__(self, node: Node, local_node: LocalNode, path_monitor: PathMonitor) -> None:
         self.unanswered = UnansweredPeers()
@@ -31,18 +33,22 @@ class HandshakeRecovery:
         self._advertised_at = -inf
 
     async def run(self) -> None:
+        """Update the list of unanswered peers and carry out requested resets at each reading, until cancelled."""
         while True:
             statuses = await self._monitor.read_counters(within_s=inf)
             self.unanswered.observe(statuses, lambda key: self._monitor.get_reach(key).is_live, monotonic())
             self._advertise()
-            requests = {decode(one.meta).public_key: one.incarnation for one in self._requesters.get().values()}
+
+            requesters = self._requesters.get().values()
+            requests = {decode(member.meta).public_key: member.incarnation for member in requesters}
             for key in self._resets.take_due(requests, statuses, monotonic()):
                 self._monitor.forget_timestamp(key)
 
     def _advertise(self) -> None:
         keys = {key for key in self.unanswered.keys if not self._monitor.get_reach(key).is_go_node}
         if keys != self._advertised and monotonic() >= self._advertised_at + MIN_ADVERTISING_INTERVAL_S:
-            self._advertised, self._advertised_at = keys, monotonic()
+            self._advertised = keys
+            self._advertised_at = monotonic()
             self._local_node.advertise_unanswered(make_bitmap(keys))
 
     def _lists_this_node(self, member: Member) -> bool:

@@ -24,7 +24,8 @@ _MIN_SAMPLE_S: Final = 2.0  # or a single packet between two close readings woul
 
 
 class TunnelUsage:
-    """`busy` has the overlay addresses of the peers to which other programs have sent lately."""
+    """Tells from WireGuard's counters which tunnels are in use. `busy` has the overlay addresses of the peers to which
+    other programs have sent lately."""
 
     def __init__(self, node: Node, gossip: GossipTransport) -> None:
         self.busy: set[Address] = set()
@@ -34,37 +35,56 @@ class TunnelUsage:
         self._observed_at = monotonic()
 
     def observe(self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus], now: float) -> None:
-        """Take a reading of WireGuard's counters, by public key."""
+        """Update `busy` from a reading of WireGuard's counters, by public key, and keep gossip alert if any tunnel is
+        in use. Only a hidden node needs either."""
         if not self._node.identity.is_hidden:
-            self._gossip.demands, self._observed_at = {}, now
+            self._gossip.demands = {}
+            self._observed_at = now
             return
+
+        # Each peer's previous and current status. A new peer counts as unchanged.
         changes = [(self._statuses.get(key, status), status) for key, status in statuses.items()]
         # The packets of a relayed tunnel, which is judged by itself, also add to the counter of the relay's.
-        relays = {new.endpoint for old, new in changes if new.tx_bytes != old.tx_bytes}
-        self._update_busy(peers, statuses, relays, now)
+        endpoints_sent_to = {new.endpoint for old, new in changes if new.tx_bytes != old.tx_bytes}
+        self._update_busy(peers, statuses, endpoints_sent_to, now)
 
         elapsed_s = now - self._observed_at
         received_bytes = max((new.rx_bytes - old.rx_bytes for old, new in changes), default=0)
         is_receiving = received_bytes >= MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
         if self.busy or is_receiving or self._is_gateway():
             self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)  # a large mesh has long gaps between readings
-        self._statuses, self._observed_at = statuses, now
+
+        self._statuses = statuses
+        self._observed_at = now
 
     def _update_busy(
-        self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus], relays: Collection[object], now: float
+        self,
+        peers: Collection[Peer],
+        statuses: Mapping[bytes, PeerStatus],
+        endpoints_sent_to: Collection[object],
+        now: float,
     ) -> None:
-        former, streaming = self._gossip.demands, set(self._gossip.stream_addrs.values())
-        self._gossip.demands = {peer.overlay_addr: former.get(peer.overlay_addr) or Demand() for peer in peers}
+        """Pass each peer's counters to its `Demand`, and set `busy` to the peers for which that detects traffic. A peer
+        whose overlay address is among the `endpoints_sent_to` has relayed packets for this node."""
+        former_demands = self._gossip.demands
+        self._gossip.demands = {peer.overlay_addr: former_demands.get(peer.overlay_addr) or Demand() for peer in peers}
+        stream_addresses = set(self._gossip.stream_addrs.values())  # of gossip's own TCP connections
+
         self.busy = set()
         for peer in peers:
-            address, status = peer.overlay_addr, statuses.get(peer.public_key)
+            address = peer.overlay_addr
             demand = self._gossip.demands[address]
-            if address in streaming:
+            if address in stream_addresses:
                 demand.on_own_stream(now)
-            if status and demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=address in relays):
+
+            status = statuses.get(peer.public_key)
+            if status is None:
+                continue
+            if demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=address in endpoints_sent_to):
                 self.busy.add(address)
 
     def _is_gateway(self) -> bool:
-        """A gateway is never idle, because its users must fail over before they next need the subnet."""
+        """Return whether this node advertises subnets. A gateway is never idle, because its users must fail over
+        before they next need the subnet."""
         meta = decode_or_none(self._node.me.meta)
         return meta is not None and bool(meta.networks)
