@@ -185,7 +185,8 @@ class PathMonitor:
     def _choose_paths(
         self, changes: Mapping[str, Peer | None], rejected_names: Collection[str], now: float
     ) -> list[Peer]:
-        """Record the `changes`, carry out the pending orders, and return the result of `Paths.choose`."""
+        """Record the `changes`, and carry out the queued `_orders`, such as resets. Then have `Paths.choose` pick the
+        paths of the peers that are affected, and return its result."""
         is_node_hidden = self._node.identity.is_hidden
         former_keys = [self._wanted[name].public_key for name in changes if name in self._wanted]
         for name, peer in changes.items():
@@ -216,7 +217,7 @@ class PathMonitor:
         former_addresses = [former_peers[name].overlay_addr for name in names if name in former_peers]
         if former_peers:
             changed_peers = [active_peers[name] for name in names if name in active_peers]
-        else:
+        else:  # nothing is on record yet, so even the peers that `names` leaves out are new
             changed_peers = list(active_peers.values())
 
         for address in former_addresses:

@@ -326,12 +326,13 @@ class PeerSync:
         return changes
 
     def _select_peers(self) -> dict[str, Peer | None]:
-        """Return the wanted peer, or None, for each name whose outcome may have changed since the last call."""
+        """Update which absent members keep their tunnel, and run the selector. Return the wanted peer, or None, for
+        each name whose outcome may have changed since the last call."""
         now = monotonic()
         identity = self._node.identity
         own_addresses = identity.addr, identity.local_ip, identity.is_hidden
         if now >= self._full_sync_at or own_addresses != self._own_addresses:
-            self._selector.start_over()
+            self._selector.start_over()  # which makes this a full sync
             self._own_addresses = own_addresses
             self._full_sync_at = now + FULL_SYNC_INTERVAL_PER_MEMBER_S * len(self._node.members())
 
@@ -413,8 +414,10 @@ class PeerSync:
     def _mark_peers(
         self, replaced_peers: Mapping[str, Peer | None], subnets: Mapping[str, int], deferred_names: Set[str]
     ) -> bool:
-        """Set `subnets` and `is_name_deferred` in the wanted peers, and return whether any peer is new, changed or to
-        be reset. `replaced_peers` has the former peer, or None, for each name that this sync has updated."""
+        """Mark the wanted peers that are gateways (`Peer.subnets`) or whose name is deferred, and clear outdated marks.
+        Return whether any peer is new, changed or to be reset.
+
+        `replaced_peers` has the former peer, or None, for each name that this sync has updated."""
         formerly_marked_names = self._marked_names
         self._marked_names = {*subnets, *deferred_names}
 

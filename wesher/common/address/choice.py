@@ -155,7 +155,8 @@ def find_best_source(
 def _count_routes(
     members: Iterable[Endpoint], find_source: Callable[[Address], Address | None], candidates: Collection[Address]
 ) -> Counter[_Route]:
-    """Return how many of the `members` each route leads to. Only routes from one of the `candidates` are counted."""
+    """Return how many of the first MAX_ROUTE_LOOKUPS `members` each route leads to. Only routes from one of the
+    `candidates` are counted."""
     counts: Counter[_Route] = Counter()
     for member in islice(members, MAX_ROUTE_LOOKUPS):
         source = find_source(member.ip)
