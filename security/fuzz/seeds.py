@@ -22,9 +22,9 @@ from privhelper.protocol import Event, Op, Peer, Topic, encode_reply
 from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stream
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
+from wesher.agent.helper.client import encode_request
 from wesher.agent.mesh.carrier_format import encode_packets
 from wesher.agent.mesh.traversal.datagrams import Go, Locate, Located, Offer, Probe, Ready, SizeProbe, encode_traversal
-from wesher.agent.tunnels.helper_client import encode_request
 from wesher.common.dns.messages import encode_query
 from wesher.common.metadata import node as node_meta
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet

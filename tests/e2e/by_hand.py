@@ -9,7 +9,7 @@ import socket
 import sys
 
 from privhelper.protocol import VERSION
-from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.helper.client import HelperClient
 
 
 async def main(path: str, *requests: str) -> None:

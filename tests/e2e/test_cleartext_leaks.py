@@ -35,7 +35,7 @@ from tests.lab.mesh import (
     status,
 )
 from tests.lab.split_layout import as_user, helper_socket, start_helper, start_split
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

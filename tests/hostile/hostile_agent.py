@@ -27,7 +27,7 @@ from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.invented_members import ALPHA, BETA
 from tests.lab.owner import Owner
 from tests.lab.until import bound
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 REPLY_TIMEOUT_S = 10.0
 

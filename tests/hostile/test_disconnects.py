@@ -20,7 +20,7 @@ from tests.hostile.hostile_agent import READ_PEERS, At, ConnectionClosed, Hostil
 from tests.hostile.invented_members import GAMMA
 from tests.lab import bound, until
 from tests.lab.mesh import HELPER_UID
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

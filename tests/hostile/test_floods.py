@@ -18,7 +18,7 @@ from tests.hostile.invented_members import ALPHA, BETA, members
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import until
 from tests.lab.processes import proc_status
-from wesher.agent.tunnels.helper_client import PinnedPolicy, encode_request
+from wesher.agent.helper.client import PinnedPolicy, encode_request
 from wesher.common.host.wireguard import parse_peers
 
 pytestmark = pytest.mark.root

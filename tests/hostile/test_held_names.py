@@ -24,7 +24,7 @@ from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import GAMMA, OWN_ADDRESSES, member, member_at, members
 from tests.lab.mesh import HELPER_UID
 from tests.lab.owner import Owner
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = [pytest.mark.root, pytest.mark.guards("T-16")]
 

@@ -20,7 +20,7 @@ from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_ad
 from tests.hostile.operator_settings import HOSTS, OPERATORS_LINES
 from tests.hostile.peer_verdicts import ACCEPTED, Row, check_verdict, rows
 from tests.lab.mesh import managed_names
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

@@ -19,7 +19,7 @@ from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA
 from tests.lab import until
 from tests.lab.mesh import INTERFACE
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

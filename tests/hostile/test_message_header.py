@@ -13,7 +13,7 @@ from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, HelperMachine
 from tests.hostile.hostile_agent import At, HostileAgent, Reply
 from tests.hostile.invented_members import DELTA, GAMMA
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

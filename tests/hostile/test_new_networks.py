@@ -21,7 +21,7 @@ from tests.hostile.invented_members import BETA, member, member_at
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import bound, until
 from tests.lab.mesh import managed_names
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

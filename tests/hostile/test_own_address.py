@@ -14,7 +14,7 @@ from privhelper.protocol import VERSION, Op
 from tests.hostile.helper_machine import RECORDS, HelperMachine
 from tests.hostile.operator_settings import GATEWAY, GATEWAY6, OVERLAY, OVERLAY6
 from tests.lab import until
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = [pytest.mark.root, pytest.mark.guards("F-164")]
 

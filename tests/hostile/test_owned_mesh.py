@@ -22,7 +22,7 @@ from tests.hostile.peer_verdicts import Row, check_verdict, rows
 from tests.lab.keys import public_key_of
 from tests.lab.mesh import INTERFACE
 from tests.lab.owner import Owner
-from wesher.agent.tunnels.helper_client import PinnedPolicy, encode_request
+from wesher.agent.helper.client import PinnedPolicy, encode_request
 from wesher.launcher.keys import NodeKeys
 
 pytestmark = pytest.mark.root

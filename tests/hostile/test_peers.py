@@ -31,7 +31,7 @@ from tests.hostile.operator_settings import (
 )
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
 from tests.lab.mesh import public_key
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

@@ -22,7 +22,7 @@ from tests.hostile.operator_settings import GATEWAY, HOST_ROUTE, NEXT_HOP, OTHER
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab.mesh import managed_names
 from tests.lab.requirements import needs_lasting_tables
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 pytestmark = pytest.mark.root
 

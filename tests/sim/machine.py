@@ -40,12 +40,12 @@ from tests.sim.sockets import LineEnd, Ports
 from tests.sim.underlay import START, TODAY, Underlay
 from wesher.agent.address.advertised import with_advertised_address
 from wesher.agent.agent import Agent
+from wesher.agent.helper.client import HelperClient, HelperGone
+from wesher.agent.helper.session import SessionError
 from wesher.agent.process import _open_session_unless_stopped
 from wesher.agent.signals import Signals
 from wesher.agent.state import prepare_state
 from wesher.agent.swim.node import Node
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.session import SessionError
 from wesher.common.config.agent import AgentConfig
 from wesher.common.config.options import Contact, Route
 from wesher.common.host.addresses import InterfaceAddress

@@ -14,8 +14,8 @@ from tests.sim.cluster import Cluster, Fault
 from tests.sim.run import run
 from tests.sim.scenarios import start_mesh, stop
 from tests.sim.virtual_system import virtual_system
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.swim.membership import Membership
-from wesher.agent.tunnels.helper_client import HelperClient
 
 
 def ends_with_fault(fault: str, scenario: str, seeds: Iterable[int] = range(10)) -> bool:

@@ -135,7 +135,7 @@ _IN_ONE_MODULE: Final = {
     "tunnels.tunnels.RelayIndexFile": _RelayIndexFile,
     "subnets._read_forwarding_verdict": lambda *_: Fault.ACCEPTED,
     "tunnels.first_packets.random": _Random,
-    "tunnels.session.socket": _Socket,
+    "helper.session.socket": _Socket,
     "api.status.VERSION": "0",
     "local_node.VERSION": "0.1.0",  # it is gossiped, so each release would otherwise change what every seed does
 }

@@ -15,8 +15,8 @@ from privhelper.options import Pinned
 from privhelper.protocol import Event, Op, Peer
 from tests.contract.fakes import FakeMachine, public_half
 from tests.lab.owner import NET, Owner
-from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused, PinnedPolicy, encode_request
-from wesher.agent.tunnels.session import HelperSession
+from wesher.agent.helper.client import HelperClient, HelperRefused, PinnedPolicy, encode_request
+from wesher.agent.helper.session import HelperSession
 from wesher.common.metadata.node import AddressClaim
 
 PINNED = Pinned("self", NET, "wgoverlay", 51820, 1420, 1000, 0, True, "/etc/hosts")

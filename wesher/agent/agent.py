@@ -29,6 +29,8 @@ from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.discovery.missed_leaves import MissedLeaves
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
+from wesher.agent.helper.client import HelperClient, HelperGone
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.keys.keys import Keys
 from wesher.agent.keys.original import OriginalSearch
 from wesher.agent.leave import LeaveCommand
@@ -36,8 +38,6 @@ from wesher.agent.problems import ProblemMonitor, put_causes_first
 from wesher.agent.signals import Signals
 from wesher.agent.subnets import Subnets
 from wesher.agent.swim.event import Event, PushPullFinished
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.agent.waiting import wait_for_event
 from wesher.common.config.agent import AgentConfig

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from privhelper.owner import is_signed
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.local_node import LocalNode, encode_own_metadata
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector
@@ -32,7 +33,6 @@ from wesher.agent.swim.event import (
 from wesher.agent.swim.member import Identity
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.session import HelperSession
 from wesher.common.caches import trim_caches
 from wesher.common.config.agent import AgentConfig
 from wesher.common.host.clock import monotonic, seconds_since_2020

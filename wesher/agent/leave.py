@@ -18,11 +18,11 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from wesher.agent.helper.client import HelperClient, HelperGone, HelperRefused
 from wesher.agent.signals import Signals
 from wesher.agent.swim.event import Event, LeaveFinished
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
 from wesher.common.host.clock import monotonic
 from wesher.common.wording.faults import CommandRefused, Fault, read_fault
 

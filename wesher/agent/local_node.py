@@ -17,6 +17,7 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector, read_go_format
 from wesher.agent.mesh.ownership import Ownership
@@ -25,7 +26,6 @@ from wesher.agent.swim.event import PushPullFinished, ViewQueryFinished
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.waiting import wait_for_event
 from wesher.common.address.bind import encode_address
 from wesher.common.admission.statements import is_valid_peer_name

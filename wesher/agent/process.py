@@ -32,10 +32,10 @@ from wesher.agent.agent import Agent
 from wesher.agent.api.public import PublicFile
 from wesher.agent.api.server import ControlServer, QueryHandler
 from wesher.agent.discovery.join import is_host_name
+from wesher.agent.helper.client import HelperClient, HelperGone
+from wesher.agent.helper.session import HelperSession, SessionError, open_session
 from wesher.agent.signals import Signals
 from wesher.agent.state import prepare_state
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
 from wesher.common.config.agent import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
 from wesher.common.host.addresses import InterfaceReader, read_interface_index
 from wesher.common.host.release import is_in_container

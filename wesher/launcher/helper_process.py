@@ -302,7 +302,7 @@ def encode_greeting(
     has_hosts_file: bool,
     guests: tuple[GuestAddress, ...] = (),
 ) -> bytes:
-    """Return what the helper tells each agent (`PinnedPolicy` in agent/tunnels/helper_client.py)."""
+    """Return what the helper tells each agent (`PinnedPolicy` in agent/helper/client.py)."""
     destinations = () if egress is None else egress.destinations
     state = {
         "backend": link.backend,

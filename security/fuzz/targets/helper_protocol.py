@@ -12,7 +12,7 @@ from dataclasses import astuple
 
 from privhelper.addressing import MAX_NAME
 from privhelper.protocol import Peer, Violation, decode_request
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 
 def check(data: bytes) -> None:

@@ -38,7 +38,7 @@ from privhelper.rules import PeerVerdict, Surroundings
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
 from tests.contract.fakes import FakeMachine, Kernel, public_half
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 NET: Final = IPv4Network("10.0.0.0/28")
 """The overlay has only sixteen addresses, and each name has several of them. So addresses collide."""

@@ -22,9 +22,9 @@ from tests.unit.agent.fake_local_node import Disk
 from tests.unit.real_helper import OWN_KEY, OWNED, OWNER, DirectClient, Helper
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
+from wesher.agent.helper.client import PinnedPolicy
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.keys.keys import Keys
-from wesher.agent.tunnels.helper_client import PinnedPolicy
-from wesher.agent.tunnels.session import HelperSession
 from wesher.common.admission.statements import Certificate, read_chain
 from wesher.common.host.clock import monotonic, seconds_since_2020
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode

@@ -14,8 +14,8 @@ import asyncio, ipaddress, sys
 import wesher.agent.process
 from tests.unit.agent.configs import KEY, config
 from wesher.agent.core import Core
-from wesher.agent.tunnels.helper_client import PinnedPolicy
-from wesher.agent.tunnels.session import HelperSession
+from wesher.agent.helper.client import PinnedPolicy
+from wesher.agent.helper.session import HelperSession
 from wesher.common.host.wireguard import Backend
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.state.saved_state import SavedState

@@ -13,7 +13,7 @@ from privhelper.repairs import Repairs
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings, add_suffix
 from tests.contract.fakes import FakeMachine, public_half
 from tests.lab.owner import Owner
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 NET = IPv4Network("10.0.0.0/8")
 PINNED = Pinned(

@@ -23,7 +23,7 @@ from privhelper.service_manager import ServiceManager
 from privhelper.wireguard import UserspaceDevice
 from tests.lab.until import bound, until
 from tests.unit.privhelper.helper_with_fakes import Helper
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 SOON = 5.0
 """The seconds in which the server must have done what it does at once."""

@@ -11,7 +11,7 @@ from privhelper.options import AcceptedSubnet
 from privhelper.protocol import Op, Peer, Topic, Violation
 from privhelper.rules import PeerVerdict, matches_name
 from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER, PINNED, A, B, C, Helper, signed
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.agent.helper.client import PinnedPolicy
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES, MAX_GATEWAYS, MAX_OWNERS, MAX_UNSIGNED
 
 OFFICE, CLUSTER, HOME = map(ip_network, ("192.168.7.0/24", "10.42.0.0/16", "192.168.1.20/32"))

@@ -12,7 +12,7 @@ from privhelper.addressing import Address
 from privhelper.protocol import Op, Topic
 from privhelper.rules import list_access_patterns
 from tests.unit.privhelper.helper_with_fakes import LINGER_S, OWNED, A, B, Helper, by_token, peer, signed
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.agent.helper.client import PinnedPolicy
 from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
 
 RULED = replace(OWNED, static_addresses=True, allow=parse_access_rules("web*:5432,admin*:22,web*:80"))

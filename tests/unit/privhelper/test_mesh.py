@@ -33,7 +33,7 @@ from tests.unit.privhelper.helper_with_fakes import (
     peer,
     signed,
 )
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.agent.helper.client import PinnedPolicy
 
 FIXED = ip_address("10.9.8.7")
 STATIC = replace(PINNED, static_addresses=True)

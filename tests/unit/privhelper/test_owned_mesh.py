@@ -16,7 +16,7 @@ from privhelper.rules import PeerVerdict
 from tests.contract.fakes import FakeMachine
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER, TOKEN, A, B, C, Helper, by_token, signed
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.agent.helper.client import PinnedPolicy
 
 SIGNED_A, SIGNED_B = map(signed, (A, B))
 REVOCATION = f"{A.public_key.hex()} {OWNER.revoke(A.public_key).signature.hex()}\n".encode()

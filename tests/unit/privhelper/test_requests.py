@@ -14,7 +14,7 @@ from privhelper import protocol
 from privhelper.addressing import MAX_NAME
 from privhelper.protocol import LAYOUTS, VERSION, Event, Op, Peer, Topic, Violation, decode_request, encode_reply
 from tests.unit.privhelper.strategies import peers
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 KEY = bytes(range(32))
 PEER = Peer(KEY, ip_address("192.0.2.7"), ip_address("fd00::3"), "node-a")

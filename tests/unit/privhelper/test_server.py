@@ -23,7 +23,7 @@ from privhelper.protocol import Event, Op, Topic
 from privhelper.rules import Surroundings
 from tests.unit.privhelper.helper_with_fakes import A, B, Helper, peer
 from tests.unit.privhelper.server_in_thread import Agent, Reply, Start
-from wesher.agent.tunnels.helper_client import encode_request
+from wesher.agent.helper.client import encode_request
 
 GREETING = encode_request(Op.READ, Topic.GREETING, 0)
 

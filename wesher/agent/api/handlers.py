@@ -27,11 +27,11 @@ from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery, bui
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.events import EventHistory
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.keys.keys import Keys
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.subnets import Subnets
 from wesher.agent.swim.member import Identity, Member
-from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.common.config.options import describe_value, is_dns_name, list_shared_contacts
 from wesher.common.host.clock import monotonic, seconds_since_2020

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from wesher.agent.tunnels.helper_client import HelperGone
+from wesher.agent.helper.client import HelperGone
 from wesher.common.host.clock import monotonic
 from wesher.common.host.syscalls import IN_OPEN, watch_file
 from wesher.common.ipc.public_file import READY, STARTING, encode_view

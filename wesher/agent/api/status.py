@@ -21,11 +21,11 @@ from privhelper.addressing import Address
 from privhelper.owner import get_prefix_length
 from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.ownership import Ownership
 from wesher.agent.mesh.peer_selection import Refusal
 from wesher.agent.mesh.traversal.attempts import RelayReason
 from wesher.agent.swim.member import Member
-from wesher.agent.tunnels.session import HelperSession
 from wesher.common.admission.statements import Certificate
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.metadata.node import (

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit, MemberLog
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.keys.revocation_polling import RevocationPolling
 from wesher.agent.keys.rotation import KeyRotation
 from wesher.agent.keys.statements import StatementExchange
@@ -20,7 +21,6 @@ from wesher.agent.swim.event import (
     UnsignedNodeIgnored,
     ViewQueryFinished,
 )
-from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.waiting import wait_for_event
 
 _FIRST_SYNC_TIMEOUT_S: Final = 2.0

@@ -28,9 +28,9 @@ from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.core import Core
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.swim.event import TurnedAway, ViewQueryFinished
 from wesher.agent.swim.member import Member
-from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.clock import monotonic
 from wesher.common.metadata.node import is_hidden, read_public_key

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import MemberLog
+from wesher.agent.helper.client import HelperClient, HelperRefused
 from wesher.agent.swim.event import TurnedAway
-from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.waiting import wait_for_event
 from wesher.common.admission.statements import Certificate, Revocation, find_overlapping_tokens, read_statement
 from wesher.common.host.clock import format_date, monotonic, seconds_since_2020

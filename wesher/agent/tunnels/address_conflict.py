@@ -23,12 +23,12 @@ from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive
 from privhelper.rules import own_address
+from wesher.agent.helper.client import HelperClient, HelperRefused
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.mesh.own_address import MoveBackoff, find_better_claimant, find_free_attempts
 from wesher.agent.swim.members import Subset
 from wesher.agent.swim.node import Node
-from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
 from wesher.common.host.clock import monotonic, seconds_since_2020

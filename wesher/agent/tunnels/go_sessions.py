@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from privhelper.protocol import Peer
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
 from wesher.agent.swim.event import (
     Event,
@@ -34,7 +35,6 @@ from wesher.agent.swim.event import (
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
-from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
 from wesher.common.config.options import DISCARD_PORT

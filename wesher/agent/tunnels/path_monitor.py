@@ -25,6 +25,7 @@ from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import is_carried, is_nat_endpoint, needs_certificate
 from wesher.agent.address.members import MemberAddresses
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer
@@ -34,7 +35,6 @@ from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import URGENT_PACKET_DELAY_S, send_into_tunnel
-from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.usage import TunnelUsage
 from wesher.agent.waiting import wait_for_event
 from wesher.common.config.options import DISCARD_PORT

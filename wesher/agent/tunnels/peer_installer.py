@@ -8,9 +8,9 @@ from contextlib import suppress
 
 from privhelper.protocol import MAX_PEER_RECORDS, Peer
 from privhelper.rules import PeerVerdict
+from wesher.agent.helper.client import HelperClient, HelperRefused
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.installed_peers import InstalledPeers, Statuses
-from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
-from wesher.agent.tunnels.session import HelperSession
 
 log = logging.getLogger("agent")
 

@@ -23,6 +23,7 @@ from privhelper.addressing import Address, Network
 from privhelper.protocol import Op, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, covers, needs_certificate
 from wesher.agent.events import LogRateLimit
+from wesher.agent.helper.client import HelperClient, HelperRefused, NameReport
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
 from wesher.agent.mesh.known_nodes import KnownNodes
@@ -34,7 +35,6 @@ from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import schedule_first_packets, send_into_tunnel
 from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused, NameReport
 from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.agent.tunnels.peer_installer import PeerInstaller
 from wesher.agent.waiting import wait_for_event

@@ -17,13 +17,13 @@ from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import LOOPBACK, matches_name
 from wesher.agent.dialler import HangUp
+from wesher.agent.helper.client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.rules_report import make_rules_report
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.options import is_open_to

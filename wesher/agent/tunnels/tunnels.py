@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from wesher.agent.core import Core
+from wesher.agent.helper.client import HelperClient
 from wesher.agent.mesh.own_address import MoveBackoff
 from wesher.agent.mesh.retention import RetainedPeers, restore_saved_peers
 from wesher.agent.mesh.traversal.datagrams import SizeProbe, TraversalMessage
@@ -29,7 +30,6 @@ from wesher.agent.swim.event import (
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal
-from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.hole_punching import HolePuncher
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache

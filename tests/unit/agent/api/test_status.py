@@ -16,12 +16,12 @@ from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
 from tests.unit.real_helper import OWNED, OWNER
 from wesher.agent.api import status as report
+from wesher.agent.helper.client import PinnedPolicy
+from wesher.agent.helper.session import HelperSession
 from wesher.agent.mesh.ownership import Ownership
 from wesher.agent.mesh.peer_selection import Refusal
 from wesher.agent.mesh.traversal.attempts import RelayReason
 from wesher.agent.swim.member import Member
-from wesher.agent.tunnels.helper_client import PinnedPolicy
-from wesher.agent.tunnels.session import HelperSession
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode

@@ -17,11 +17,11 @@ from tests.unit.agent.swim.single_node import sealed
 from tests.unit.agent.swim.virtual_network import START, endpoint
 from wesher.agent.api import topology
 from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery
+from wesher.agent.helper.client import HelperGone
 from wesher.agent.swim.event import ViewQueryFinished
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.tunnels import reports
-from wesher.agent.tunnels.helper_client import HelperGone
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.wire.endpoint import Endpoint

@@ -16,9 +16,9 @@ from privhelper.protocol import Op, Peer, decode_request
 from tests.lab.owner import Owner
 from tests.lab.policies import changed
 from tests.unit.agent.mesh.members import NET, POLICY, TINY, a_member, key, member, metadata, rivals
+from wesher.agent.helper.client import encode_request
 from wesher.agent.mesh.peer_selection import Refusal, select_peers
 from wesher.agent.swim.member import Member
-from wesher.agent.tunnels.helper_client import encode_request
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.wire.messages import NodeState
 

@@ -23,7 +23,7 @@ from tests.contract.fakes import FakeDevice, public_half
 from tests.lab.owner import NET
 from tests.unit.agent.owned_node import in_event_loop
 from tests.unit.real_helper import PINNED, DirectClient, Helper, make_peer
-from wesher.agent.tunnels.helper_client import HelperRefused
+from wesher.agent.helper.client import HelperRefused
 from wesher.agent.tunnels.peer_installer import PeerInstaller
 
 A, B, C = (make_peer(f"node-{letter}", host) for host, letter in enumerate("abc", start=1))

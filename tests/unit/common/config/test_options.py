@@ -18,7 +18,7 @@ from tests.lab.owner import Owner
 from tests.unit.default_options import DEFAULTS
 from tests.unit.privhelper.helper_with_fakes import Helper
 from tests.unit.privhelper.strategies import pinned
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.agent.helper.client import PinnedPolicy
 from wesher.common.config.options import (
     AGENT_OPTIONS,
     DAEMON_OPTIONS,

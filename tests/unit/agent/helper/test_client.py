@@ -20,8 +20,8 @@ from privhelper.wireguard import Reading
 from tests.lab.owner import NET
 from tests.unit.agent.owned_node import in_event_loop, running
 from tests.unit.real_helper import OWN_KEY, OWNED, OWNER, PINNED, Helper, make_peer
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused, NameReport, encode_request
-from wesher.agent.tunnels.session import SessionError, open_session
+from wesher.agent.helper.client import HelperClient, HelperGone, HelperRefused, NameReport, encode_request
+from wesher.agent.helper.session import SessionError, open_session
 
 IDLE_TURNS = 20
 """Turns of the event loop in which nothing may happen. Everything that is ready happens in two or three turns."""
