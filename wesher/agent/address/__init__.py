@@ -1,3 +1,3 @@
-"""Underlay addresses: which one this node advertises, whether it is behind NAT, and where other members are.
+"""Underlay addresses: which one this node advertises, and whether it is behind NAT.
 
 The agent runs this, without privileges. Start at addresses.py."""

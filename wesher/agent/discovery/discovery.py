@@ -14,9 +14,9 @@ from ipaddress import ip_address
 from random import Random
 
 from privhelper.addressing import Address
-from wesher.agent.address.members import MemberAddresses
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import ClusterJoin, list_endpoints
+from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.discovery.reconnect import Reconnector
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.backoff import Backoff, RetrySchedule

@@ -26,8 +26,8 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
-from wesher.agent.address.members import MemberAddresses
 from wesher.agent.core import Core
+from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.swim.event import TurnedAway, ViewQueryFinished
 from wesher.agent.swim.member import Member

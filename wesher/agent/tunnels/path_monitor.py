@@ -24,7 +24,7 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import is_carried, is_nat_endpoint, needs_certificate
-from wesher.agent.address.members import MemberAddresses
+from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.helper.client import HelperClient
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.known_nodes import KnownNodes

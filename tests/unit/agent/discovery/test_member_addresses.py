@@ -8,8 +8,8 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from tests.unit.agent.mesh import members
-from wesher.agent.address import members as member_addresses
-from wesher.agent.address.members import MemberAddresses
+from wesher.agent.discovery import member_addresses
+from wesher.agent.discovery.member_addresses import MemberAddresses
 from wesher.agent.swim.member import Identity
 from wesher.common.metadata.node import AddressClaim, decode, encode
 
@@ -46,7 +46,7 @@ def is_tried(local: str, own: str, *accepted: str) -> bool:
 def test_a_neighbour_has_a_private_address_or_is_on_this_link(
     own: str, local: str, expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wesher.agent.address.members.find_source_address", lambda _: None)  # no IPv6 route
+    monkeypatch.setattr("wesher.agent.discovery.member_addresses.find_source_address", lambda _: None)  # no IPv6 route
     assert is_tried(local, own) is expected
 
 
