@@ -22,7 +22,7 @@ from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.mesh.traversal.attempts import MIN_INTERVAL_S, PUNCH_REST_S, RETRY_DELAY_S, STABLE_S
 from wesher.agent.mesh.traversal.datagrams import Go, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
-from wesher.agent.relay import rendezvous
+from wesher.agent.tunnels import rendezvous
 from wesher.common.wire.endpoint import Endpoint
 
 IPV4, BOTH = (4,), (4, 6)

@@ -12,7 +12,6 @@ from wesher.agent.mesh.retention import RetainedPeers, restore_saved_peers
 from wesher.agent.mesh.traversal.datagrams import SizeProbe, TraversalMessage
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.index_file import RelayIndexFile
-from wesher.agent.relay.rendezvous import Rendezvous
 from wesher.agent.swim.event import (
     AddressesChanged,
     Event,
@@ -32,6 +31,7 @@ from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal
 from wesher.agent.tunnels.hole_punching import HolePuncher
 from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.tunnels.rendezvous import Rendezvous
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.agent.tunnels.roaming import Roaming
 from wesher.agent.tunnels.size_tests import SizeTester

@@ -16,5 +16,5 @@ arrives through the relay moves it back there. An attempt therefore interrupts t
     6. A direct path is kept for as long as it works, even if it is idle (liveness.py).
 
 The messages are in datagrams.py. agent/tunnels/hole_punching.py implements the two ends, and
-agent/relay/rendezvous.py the relay, which never tells one node about another's endpoint.
+agent/tunnels/rendezvous.py the relay, which never tells one node about another's endpoint.
 """
