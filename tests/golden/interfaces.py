@@ -26,7 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.admin.control import answers, command_answers
-from wesher.admin.guest_link import GuestTunnel
+from wesher.admin.guests.link import GuestTunnel
 from wesher.admin.readiness.start import Finding, Level
 from wesher.agent.api.metrics import format_metrics
 from wesher.agent.mesh.peer_selection import make_refusal
@@ -160,8 +160,8 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     link = {
         "cli.setup.guest.read_guests": guests,
         "gateway.guests.read_guests": guests,
-        "admin.guest_link.lock_file": MagicMock(),
-        "admin.guest_link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
+        "admin.guests.link.lock_file": MagicMock(),
+        "admin.guests.link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
         "cli.troubleshooting.status.read_guests_file": _TEXT,
         "cli.troubleshooting.status._read_status": None,
         "cli.troubleshooting.status.to_json": {},  # the daemon's part is listed above

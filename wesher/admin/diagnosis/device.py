@@ -64,7 +64,7 @@ class Sighting:
 def _read_samples() -> dict[str, Sample]:
     """Return the samples of the guests that are on the guests' interface, by their names. There are none for a user
     other than root, or if the guests' file is damaged. Raises CommandError if the interface cannot be read."""
-    from wesher.admin import guest_link  # noqa: PLC0415 - most nodes have no guests
+    from wesher.admin.guests import link as guest_link  # noqa: PLC0415 - most nodes have no guests
 
     try:
         guests = read_guests(read_text(GUESTS_FILE))

@@ -216,7 +216,7 @@ def _renew_one_shot_services() -> None:
     outdated, but what they have set up lasts."""
     run_program("systemctl", "try-restart", "wesher-443.service")
     if os.path.exists(GUESTS_FILE):
-        from wesher.admin.guest_link import renew_service  # noqa: PLC0415 - most hosts have no guests
+        from wesher.admin.guests.link import renew_service  # noqa: PLC0415 - most hosts have no guests
 
         try:
             renew_service()

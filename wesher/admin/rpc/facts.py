@@ -13,7 +13,7 @@ from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
-from wesher.admin.guest_link import describe_missing_programs
+from wesher.admin.guests.link import describe_missing_programs
 from wesher.admin.rpc.guests import GuestFacts, gather_guest_facts
 from wesher.admin.rpc.signers import is_signed_by, read_token_key
 from wesher.admin.settings.container import read_container_settings

@@ -11,10 +11,10 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from privhelper.addressing import Address, Network
-from wesher.admin import guest_link
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
-from wesher.admin.retired_guests import add_known, add_retired, read_guest_record
+from wesher.admin.guests import link as guest_link
+from wesher.admin.guests.retired import add_known, add_retired, read_guest_record
 from wesher.admin.settings.planning import get_daemon
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.expiry import has_expired

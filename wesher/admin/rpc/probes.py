@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from wesher.admin import guest_link
+from wesher.admin.guests import link as guest_link
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.host import clock
 from wesher.common.host.files import read_text, write_file

@@ -70,7 +70,7 @@ def _dismiss_guests(interface: str) -> str:
     if not text:
         return ""
 
-    from wesher.admin import guest_link  # noqa: PLC0415 - most nodes have no guests
+    from wesher.admin.guests import link as guest_link  # noqa: PLC0415 - most nodes have no guests
 
     if guest_link.is_dormant(text):
         return ""

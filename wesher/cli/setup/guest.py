@@ -18,9 +18,9 @@ import click
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
-from wesher.admin import guest_link
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
+from wesher.admin.guests import link as guest_link
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
 from wesher.cli.troubleshooting.tables import format_age

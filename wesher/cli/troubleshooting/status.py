@@ -237,7 +237,7 @@ def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     if "[peer]" not in text.lower():
         return [], ""
 
-    from wesher.admin import guest_link  # noqa: PLC0415
+    from wesher.admin.guests import link as guest_link  # noqa: PLC0415
     from wesher.cli.setup.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
     from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
@@ -308,7 +308,7 @@ def _find_guest_problems() -> list[str]:
         return []
 
     from wesher.admin.diagnosis.host.firewall import find_closed_guest_port  # noqa: PLC0415 - most nodes have no guests
-    from wesher.admin.guest_link import find_problems  # noqa: PLC0415
+    from wesher.admin.guests.link import find_problems  # noqa: PLC0415
     from wesher.gateway.guests import read_link  # noqa: PLC0415
 
     problems = [adapt_commands(problem) for problem in find_problems(text)]
@@ -324,7 +324,7 @@ def _find_damaged_retirements(service: str) -> list[str]:
     instance = Instance(service.partition("@")[2])
     if not os.access(instance.retired_guests_file, os.R_OK):
         return []
-    from wesher.admin.retired_guests import read_guest_record  # noqa: PLC0415 - most meshes have no guests
+    from wesher.admin.guests.retired import read_guest_record  # noqa: PLC0415 - most meshes have no guests
 
     problem = read_guest_record(instance).problem
     return [problem] if problem else []

@@ -1,4 +1,4 @@
-"""The guests that the mesh has had, pooled from the nodes' records (wesher/admin/retired_guests.py) and the user's own.
+"""The guests that the mesh has had, pooled from the nodes' records (wesher/admin/guests/retired.py) and the user's own.
 
 A guest that the file lacks is only cut off, and may return. One that `revoke` or `remove` has locked out may not. Any
 one node's word is enough to keep a guest out, since the others may have missed its revocation.

@@ -31,9 +31,9 @@ from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from tests.unit.owner.model.expiry import DAY_S, NEVER
 from tests.unit.owner.model.meaning import Device, Served
-from wesher.admin import guest_link
 from wesher.admin.control import answers, client, command_answers
 from wesher.admin.diagnosis import proof
+from wesher.admin.guests import link as guest_link
 from wesher.admin.rpc import facts, probes
 from wesher.admin.rpc import guests as guest_requests
 from wesher.admin.settings import clients, container, planning, service, trial
