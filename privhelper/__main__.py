@@ -34,9 +34,12 @@ CHILDREN_TIMEOUT_S: Final = 1.0
 """How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
 
 RESTART_STATUS: Final = 75
-"""The exit status after a handover that makes systemd start the next helper by itself. If we have decided on the
-handover, a hostile agent could otherwise keep the tunnels unchecked by not connecting. And with access rules, an
-inactive unit would lose its stored socket, and before Linux 6.9 the rules with it.
+"""The exit status that makes systemd start the next helper at once, without waiting for an agent to connect. A handover
+needs it in two cases:
+
+    - We have started the handover ourselves, because the hosts file was replaced. A hostile agent could otherwise keep
+      the tunnels unchecked by not connecting.
+    - There are access rules. An inactive unit would lose its stored socket, and before Linux 6.9 the rules with it.
 """
 
 
@@ -56,10 +59,11 @@ def main() -> NoReturn:
     except Exception:
         log.error(f"stopping: {traceback.format_exc()}")
 
-    if config.children:
+    # A service manager kills the remaining processes as soon as we exit, so give them time to finish.
+    if config.children:  # how many there are, apart from the log process
         _wait_for_children(config.children, log)
-        os.close(2)  # the log process exits when its last writer is gone
-        _wait_for_children(1, log)  # a service manager kills what is left as soon as the main process exits
+        os.close(2)  # stderr leads to the log process, which exits when its last writer is gone
+        _wait_for_children(1, log)  # the log process
     os._exit(status)  # not sys.exit: exit handlers could delay the exit or change the status
 
 
@@ -67,8 +71,9 @@ def _build_server(config: Configuration) -> Server:
     """Build the server from the inherited file descriptors and catch its signals, but send and receive nothing."""
     fds = config.descriptors
     if config.pinned.owners:
-        owner.load_library()
+        owner.load_library()  # for checking signatures; the sandbox allows no imports later
 
+    # Only a helper that listens for agents keeps the tunnels up for a while (`linger`) after one has disconnected.
     linger = config.linger if "listener" in fds else None
     return Server(
         mesh=_build_mesh(config),
@@ -118,8 +123,8 @@ def _build_mesh(config: Configuration) -> Mesh:
         names=Names(pinned, hosts, Record(fds.get("names"), NAMES_LINE_BYTES, config.log.warning)),
         revoked=RevokedKeys(config.revoked, fds.get("revoked")),
         record=Record(fds.get("blocked"), BLOCKED_LINE_BYTES, config.log.warning),
-        blocked=dict.fromkeys(config.blocked, now),
-        unconfirmed=config.inherited,
+        blocked=dict.fromkeys(config.blocked, now),  # their time until unblocking starts anew
+        unconfirmed=config.inherited,  # the previous helper's peers, which an agent must set again by `confirm_by`
         inherited_ips=config.inherited_ips,
         confirm_by=now + config.linger + CHECK_INTERVAL_S,
     )
@@ -156,17 +161,18 @@ def _serve(server: Server) -> int:
         reason = server.lifetime.reason
         status = server.lifetime.status
         hands_over = server.lifetime.hands_over
-    finally:  # whatever has happened, and before anything is logged
+    finally:  # clean up even after an unexpected error, and before anything is logged
         failure = _finish(server.mesh, server.lifetime, hands_over=hands_over)
 
     if failure:
         status = 1
     _log_exit(server.log, reason, failure, is_error=status != 0)
 
-    if hands_over and (server.is_hosts_file_replaced or server.mesh.access is not None):
-        status = RESTART_STATUS
+    has_access_rules = server.mesh.access is not None
+    if hands_over and (server.is_hosts_file_replaced or has_access_rules):
+        status = RESTART_STATUS  # makes systemd start the next helper without waiting for an agent
     if server.agent is not None:
-        server.agent.close()  # tells the agent to exit, while it still has time to
+        server.agent.close()  # now rather than at our exit, so that the agent notices and has time to exit by itself
     return status
 
 
@@ -181,7 +187,11 @@ def _log_exit(log: Log, reason: str, failure: str | None, *, is_error: bool) -> 
 
 
 def _finish(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None:
-    """Save the records for a handover, or else take everything down. Return the first error's text, if there is one."""
+    """Clean up before the exit, and return the text of the first error, or None.
+
+    A handover leaves the tunnels to the next helper, and only saves the records. Any other exit removes the tunnels
+    (`take_down`). If we were told to stop, `shut_down` then writes the hosts file, and may unblock the addresses.
+    """
 
     def shut_down() -> None:
         mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks)
