@@ -89,10 +89,10 @@ def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> Host
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
     """Decode a route, or return None if it is irrelevant.
 
-    It is relevant if it is in the main or local table, and concerns `overlay`, `own_link`, this host's addresses or our
-    direct routes.
+    A relevant route is in the main or the local table. It also uses `own_link`, has the metric of our direct routes
+    (routes.py), delivers to this host, or has its destination or a gateway inside `overlay`.
     """
-    family, length, _, _, _, protocol, _, kind, _ = rt.ROUTE.unpack_from(body)
+    family, prefix_length, _, _, _, protocol, _, kind, _ = rt.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
         return None
     route = attributes(body, rt.ROUTE.size)
@@ -106,14 +106,14 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
         own_link in links
         or metric == DIRECT_METRIC
         or kind in rt.OF_THIS_HOST
-        or _is_inside(destination, length, overlay)
-        or any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways)
+        or _is_inside(destination, prefix_length, overlay)
+        or any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways)  # each as a /32 or /128
     )
     if not is_relevant:
         return None
 
     return HostRoute(
-        destination=ip_network((ip_address(destination), length)),
+        destination=ip_network((ip_address(destination), prefix_length)),
         kind=kind,
         protocol=protocol,
         links=frozenset(links),
@@ -184,9 +184,13 @@ class _Origins:
 def surroundings(
     host: HostNetworks, overlay: Network, resolvers: Iterable[Address] = (), own_link: int = 0
 ) -> Surroundings:
-    """Sort the addresses, networks and gateways of `host` that lie in `overlay` by who put them there. Those of this
-    instance's `own_link` count only as `addresses`."""
-    other_instances = {link.index for link in host.links if link.alias == ALIAS} - {own_link}
+    """Return the parts of `overlay` that `host` already uses, grouped by origin: the administrator, another instance of
+    wesher, or DHCP and routers.
+
+    What is on `own_link` belongs to none of these groups, but its addresses still appear in `Surroundings.addresses`.
+    """
+    wesher_links = {link.index for link in host.links if link.alias == ALIAS}
+    other_instances = wesher_links - {own_link}
     origins = _Origins(host, other_instances)
     origins.needed.update(resolvers)
 
@@ -195,7 +199,8 @@ def surroundings(
             origins.add_address(address)
 
     for route in host.routes:
-        if route.instance or route.links == {own_link}:  # any instance's blocking or direct route, or our tunnel route
+        is_blocking_or_direct = route.instance != 0  # only those routes are marked with an instance of wesher
+        if is_blocking_or_direct or route.links == {own_link}:
             continue
         if _counts_as_network(route, overlay):
             origins.add_route(route)
@@ -203,14 +208,15 @@ def surroundings(
     configured_networks = _select_within(map(ip_network, origins.configured), overlay)
     advertised_lans = _select_within(origins.lans, overlay)
     plausible_lans = select_plausible_lans(advertised_lans, overlay)
+    doubtful_lans = advertised_lans.difference(plausible_lans)
     return Surroundings(
         networks=tuple(sorted(configured_networks)),
         taken=frozenset(address for address in origins.taken if address in overlay),
         needed=frozenset(address for address in origins.needed if address in overlay),
         lans=tuple(sorted(plausible_lans)),
-        doubtful=tuple(sorted(advertised_lans.difference(plausible_lans))),
+        doubtful=tuple(sorted(doubtful_lans)),
         addresses=_find_host_addresses(host),
-        held=_find_held_addresses(host, other_instances),
+        held=_find_blocked_by_other_instances(host, other_instances),
     )
 
 
@@ -223,7 +229,7 @@ def _find_host_addresses(host: HostNetworks) -> frozenset[Address]:
     return frozenset(addresses)
 
 
-def _find_held_addresses(host: HostNetworks, other_instances: set[int]) -> frozenset[Address]:
+def _find_blocked_by_other_instances(host: HostNetworks, other_instances: set[int]) -> frozenset[Address]:
     """Return the addresses that are blocked by the instances of wesher whose links are `other_instances`."""
     numbers = {instance_number(link.name) for link in host.links if link.index in other_instances}
     return frozenset(
@@ -290,20 +296,23 @@ def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRou
         attachments=_find_attachments(host, pinned, wesher_links),
     )
 
+    # The routes are in the kernel's order. Among IPv4 routes with the same address and metric, it uses the first.
     seen_addresses = set()
-    for route in host.routes:  # in the kernel's order, which decides among IPv4 routes with the same metric
+    for route in host.routes:
         if not _may_route_a_peer(route):
             continue
         address = route.destination.network_address
-        is_first = address not in seen_addresses
+        is_first_route = address not in seen_addresses
         seen_addresses.add(address)
 
         if route.instance == instance:
             own_routes.blocked.add(address)
         elif route.links == {own_link} and route.kind == rt.UNICAST:
             own_routes.routed.add(address)
-        elif address.version == 4 and is_first and not route.links <= wesher_links:
-            own_routes.shadowed.add(address)  # SIOCADDRT, which ConnMan uses, puts a route in front of ours
+        elif address.version == 4 and is_first_route:
+            foreign_links = route.links - wesher_links
+            if foreign_links:  # another program's route is in front of ours, where ConnMan's SIOCADDRT puts it
+                own_routes.shadowed.add(address)
     return own_routes
 
 
@@ -374,17 +383,17 @@ class Host:
         return PeerVerdict.ENDPOINT_TUNNELLED if self.link in links else PeerVerdict.ACCEPTED
 
     def count_changes(self) -> int:
-        """Read the waiting notifications, and return how many relevant changes others have made so far.
+        """Read the waiting notifications, and return the running total of relevant changes to the host's networks.
 
-        Our own changes to routes don't count. Other notifications don't tell who made the change, so they always count,
-        and so does a lost one (ENOBUFS).
+        Our own changes to routes don't count. Changes to links, addresses and rules always do, because we can't tell
+        who made them.
         """
         for _ in range(_MAX_NOTIFICATIONS):
             try:
                 data = self.notifications.recv(MAX_DATAGRAM, socket.MSG_DONTWAIT)
-            except BlockingIOError:
+            except BlockingIOError:  # no more are waiting
                 break
-            except OSError:
+            except OSError:  # notifications were lost (ENOBUFS), and may have been relevant
                 self._change_count += 1
             else:
                 if any(self._is_relevant_change(message) for message in messages(data)):
