@@ -101,11 +101,13 @@ class HostsFile:
         return parse_names(self._read())
 
     def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
-        """Make `names` our only lines, and return whether any was missing.
+        """Make `names` our only lines, and return whether a line had to be added.
 
-        Stale lines are disabled first, so they stop resolving even if the rest fails. Only `at_exit` do we move the
-        operator's lines, wait for the disk, and carry on without the lock: a name that outlived its blocked address
-        would send traffic unencrypted, which is worse than colliding with another writer.
+        Stale lines are disabled (commented out) first, so they stop resolving even if the later steps fail.
+
+        `at_exit` marks the last write. It may move the operator's lines, waits for the disk, and goes ahead even if we
+        can't get the lock. Colliding with another writer is the smaller risk then: if a name stayed in the file after
+        its address was unblocked, its traffic would be sent unencrypted.
 
         Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
         """
@@ -185,7 +187,8 @@ class HostsFile:
         return missing_lines
 
     def _cut_out_disabled(self, *, at_exit: bool) -> None:
-        """Remove the gaps that may be removed now, without any other line being missing or torn at any moment."""
+        """Remove the gaps (runs of our disabled lines) that may be removed now. A resolver that reads the file in the
+        meantime still finds every other line intact."""
         content = self._read()
         gaps = self._list_removable_gaps(content, at_exit=at_exit)
         if not gaps:
@@ -196,10 +199,12 @@ class HostsFile:
         # The lines after the first gap move up to where it starts, which leaves spare bytes at the end of the file.
         start = gaps[0].start()
         moving_lines = self._gap.sub(b"", content[start:])
-        spare_end = len(content)
+        file_end = len(content)
         if moving_lines:
-            spare_end = self._move_lines_up(moving_lines, start, sync=at_exit)
-        self._cut_off(start + len(moving_lines), spare_end)
+            file_end = self._move_lines_up(moving_lines, start, sync=at_exit)  # this appends a temporary copy of them
+
+        last_line_end = start + len(moving_lines)
+        self._cut_off(last_line_end, file_end)
 
     def _cut_off(self, start: int, end: int) -> None:
         """Remove the bytes from `start` to `end`, which was the end of the file, but keep whatever another program has
@@ -209,19 +214,21 @@ class HostsFile:
         os.ftruncate(self._fd, start + len(appended))
 
     def _list_removable_gaps(self, content: bytes, *, at_exit: bool) -> list[re.Match[bytes]]:
-        """Return the gaps that may be cut out now, which moves all the lines after them.
+        """Return the gaps (runs of our disabled lines) that may be cut out now.
 
-        Until `at_exit`, none of the operator's lines may move, and ours only if resolvers read the whole file at once.
+        Cutting out a gap moves all the lines after it. With `at_exit`, any line may move. Otherwise the operator's
+        lines must stay in place, and ours may move only if the file is so small that resolvers read it in one go.
         """
         if at_exit:
             return list(self._gap.finditer(content))
 
-        gaps = self._list_gaps(content)
+        gaps = self._list_gaps(content)  # only those after the operator's last line
         if not gaps:
             return []
 
         copy_bytes = len(content) - gaps[0].start()  # an estimate of what `_move_lines_up` appends
-        if len(content) + copy_bytes <= ONE_READ_BYTES:
+        peak_file_bytes = len(content) + copy_bytes
+        if peak_file_bytes <= ONE_READ_BYTES:
             return gaps
         return [gap for gap in gaps if gap.end() == len(content)]  # nothing has to move for a gap at the very end
 
@@ -250,10 +257,10 @@ class HostsFile:
         return unplaced_lines
 
     def _fill_gap(self, gap: re.Match[bytes], lines: list[bytes]) -> list[bytes]:
-        """Write as many of `lines` into `gap` as fit, and return the others.
+        """Write as many of `lines` as fit over `gap`, a run of our disabled lines, and return those that don't fit.
 
-        A line fits if it fills the rest of the gap exactly, or leaves the gap's last banner intact, so that the
-        remainder is still a disabled line of ours.
+        Each of our lines ends with the banner (`_line_end`), by which we recognise it. So a new line must either fill
+        the rest of the gap exactly, or leave the gap's last banner intact, which keeps the remainder ours.
         """
         content = gap.string
         last_banner_at = gap.end() - len(self._line_end)
@@ -269,7 +276,8 @@ class HostsFile:
 
             # First merge the disabled lines that the new one overlaps, by filling them with `#` up to the next banner.
             # Merging the whole gap would stop Go's resolver, which reads nothing after a line of 64 KiB.
-            next_banner_at = content.index(self._line_end, min(end, last_banner_at))
+            search_from = min(end, last_banner_at)  # a line that fills the gap exactly has no banner after it
+            next_banner_at = content.index(self._line_end, search_from)
             self._pwrite(b"#" * (next_banner_at - start), start)
             self._write_lines(line, start, sync=False)
             start = end
