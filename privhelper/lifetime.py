@@ -75,20 +75,22 @@ class Lifetime:
         match cause:
             case Cause.CONNECT if not self._is_ending:
                 return replace(self, has_agent=True, end_at=NEVER, reason="")
-            case Cause.BYE:
+            case Cause.BYE:  # the agent now has a limited time to disconnect
                 end_at = min(self.end_at, now + AGENT_TIMEOUT_S)
                 return replace(self, has_left=True, end_at=end_at, status=0, reason="")
             case Cause.DISCONNECT:
                 return self._after_disconnect(now)
-            case Cause.RESTART if self.has_successor and not self._is_ending:  # a handover
+            case Cause.RESTART if self.has_successor and not self._is_ending:
+                # Exit at once, and leave the tunnels to the next helper. With `has_left`, the exit status stays 0 even
+                # if the agent disconnects first.
                 return replace(self, end_at=now, hands_over=True, is_stopping=True, has_left=True, reason="")
-            case Cause.STOP if not self.has_successor:
+            case Cause.STOP if not self.has_successor:  # the only exit that removes the blocking routes
                 return replace(self._after_stop(now), unblocks=True)
             case Cause.STOP | Cause.RESTART:
                 return self._after_stop(now)
-            case Cause.WIREGUARD_GONE if not self.has_left:
+            case Cause.WIREGUARD_GONE if not self.has_left:  # it is expected to exit after BYE, which deletes its link
                 return replace(self, end_at=now, status=1, reason="wireguard-go has exited; stopping the helper")
-        return self
+        return self  # in all other cases, nothing changes
 
     @property
     def _is_ending(self) -> bool:
