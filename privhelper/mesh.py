@@ -145,36 +145,40 @@ class Mesh:
     def set_address(self, attempt: int) -> Address:
         """Give this node the overlay address for `attempt` (addressing.py), and return it.
 
-        If the node moves from another address in the overlay net, any peer that has the new one or uses it as an
-        endpoint is dropped. Raises OSError (EADDRNOTAVAIL) if this host can't use the address.
+        If the node had another address in the overlay net, the peers whose overlay address or endpoint is the new one
+        are dropped. Raises OSError (EADDRNOTAVAIL) if this host can't use the address.
         """
         address = rules.own_address(self.pinned, attempt)
         if not self._may_take_address(address):
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
 
         self._block(address)
-        self.names.vacate(address, except_for=self.pinned.node_name)
-        self.save()  # the address outlives a crash, so the next helper must not bring the vacated name back
+        self.names.vacate(address, except_for=self.pinned.node_name)  # removes any other node's name from it
 
+        # Save before assigning. The address stays on the link if we crash, so the record must not have that name.
+        self.save()
         former_address = self.routes.assigned
         self.routes.assign(address)
         self.address = address
 
+        # If the node has moved within the overlay net, its former address stays blocked for BLOCKED_FOR_S from now.
         if former_address is not None and former_address != address and former_address in self.pinned.overlay_net:
-            self._block(former_address)  # its three days begin now
+            self._block(former_address)
             self._drop_refused()
         return address
 
     def set_peer(self, peer: Peer, around: Surroundings) -> PeerVerdict:
         """Give `peer` a tunnel if the rules allow it, and return the verdict. `around` has the host's networks.
 
-        An accepted peer replaces its *rivals*, the peers that conflict with it (peer_table.py). A refused one loses any
-        tunnel that its key had. Raises Violation before SET_ADDR, or if the peer may not have the subnets it claims.
+        If the peer is accepted, it replaces its *rivals*, the peers that conflict with it (peer_table.py). If it is
+        refused, it loses any tunnel that its key had. Raises Violation if the agent hasn't sent SET_ADDR yet, or if the
+        peer may not have the subnets it claims.
         """
         if self.address is None:
             raise Violation("peer before address")
 
-        if self._only_ends_deferral(peer):  # the tunnel stays as it is, and only our tables change
+        # If an accepted peer now just asks for its name in the hosts file, its tunnel stays as it is.
+        if self._only_ends_deferral(peer):
             self._forget(peer.public_key)
             self.peers.add(peer)
             self.names.claim(peer)
@@ -211,11 +215,11 @@ class Mesh:
         self.write_names()
 
     def revoke(self, key: bytes, signature: bytes) -> None:
-        """Refuse `key` from now on, even after a restart, and drop the peers that depend on it.
+        """Refuse a node's or a token's `key` from now on, even after a restart, and drop the peers that depend on it.
 
-        Raises OSError (EBADMSG) unless an owner has signed the revocation. If the kernel refuses to remove a tunnel,
-        the key is still saved, and `check` tries again. If the disk is full, the tunnel is still removed, and the next
-        call saves the key.
+        Raises OSError (EBADMSG) unless an owner has signed the revocation. It also raises OSError if removing a tunnel
+        or saving the key fails, but neither failure prevents the other step. `check` retries the removal, and the next
+        call of this method retries the saving.
         """
         if not is_signed(self.pinned.owners, self.pinned.overlay_net, revocation_statement(key), signature):
             raise OSError(errno.EBADMSG, "no owner has signed this revocation")
@@ -223,7 +227,8 @@ class Mesh:
         try:
             if key not in self.revoked.keys:
                 self.revoked.add(key, signature)
-                # We can't tell which tokens admitted the unconfirmed peers, so their time is up, and they all go.
+                # We can't tell which tokens admitted the unconfirmed peers. Moving their deadline to now makes
+                # `_drop_refused` drop them all.
                 self.confirm_by = self.clock()
                 self._drop_refused()
                 with suppress(OSError):  # `check` tries again
@@ -336,7 +341,7 @@ class Mesh:
                 return " ".join(map(str, around.lans + around.doubtful)).encode("ascii")
 
     def _judge(self, peer: Peer, around: Surroundings) -> PeerVerdict:
-        """Return the first reason to refuse `peer`, or ACCEPTED. Peers that have a tunnel must keep passing this."""
+        """Return the first reason to refuse `peer`, or ACCEPTED. `check` also applies this to the accepted peers."""
         verdict = rules.judge_peer(
             self.pinned, peer, own_key=self.public_key, own_address=self.address, revoked=self.revoked.keys
         )
@@ -350,10 +355,14 @@ class Mesh:
             return PeerVerdict.ADDRESS_RESERVED
 
         endpoint = peer.endpoint
-        if not rules.may_use_endpoint(peer, self.peers.by_address.get(endpoint)):
+        peer_at_endpoint = self.peers.by_address.get(endpoint)  # None unless the endpoint is a peer's overlay address
+        if not rules.may_use_endpoint(peer, peer_at_endpoint):
             return PeerVerdict.ENDPOINT_OVERLAY
+
+        # There is no route to check if the endpoint is a relay, is left for WireGuard to learn, or is the agent's own
+        # socket, from which it carries the packets on over TCP.
         if peer.relay_port or endpoint == LEARNED or rules.is_carried(peer):
-            return PeerVerdict.ACCEPTED  # the endpoint is a relay, unknown or the agent, so there's no route to check
+            return PeerVerdict.ACCEPTED
         return self.host.judge_route(endpoint)
 
     def _judge_room(self, peer: Peer, rivals: set[bytes]) -> PeerVerdict:
@@ -417,8 +426,10 @@ class Mesh:
         sets_endpoint = self._must_set_endpoint(peer)
         replaces_ips = self._must_replace_ips(key, allowed_ips)
 
+        # The peer counts as unconfirmed until WireGuard has made the change. If that fails, it stays so, because we
+        # can't tell whether WireGuard has it.
         former_address = self._forget(key)
-        self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer
+        self.unconfirmed[key] = peer.overlay_addr
         if peer.is_reset:
             self.device.remove_peer(key)  # the only way to drop a session
         self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint, replaces_ips=replaces_ips)
@@ -512,14 +523,19 @@ class Mesh:
     # --- releasing names and unblocking addresses
 
     def _release_names(self) -> Collection[Address]:
-        """Release the names that are no longer to be held, and let the peers that lack a name claim theirs if it is
-        free. Return the addresses that may still have a held name."""
+        """Release the held names that may no longer stay, and then let each nameless peer claim its name if it is free.
+
+        A name is *held* if its peer is gone (names.py). Return the addresses of the held names, possibly along with
+        some whose name has just been released.
+        """
         around = self.host.surroundings()
-        idle_addresses = set(self.names.entries).difference(self.peers.by_address, self.unconfirmed.values())
-        idle_s = {}  # how long each has been without a tunnel
+        named_addresses = set(self.names.entries)
+        idle_addresses = named_addresses.difference(self.peers.by_address, self.unconfirmed.values())  # without a peer
+
+        idle_s = {}  # how long each address has been without a tunnel
         for address in idle_addresses:
             if self._may_hold_name(address, around):
-                idle_s[address] = self.clock() - self.blocked[address]
+                idle_s[address] = self.clock() - self.blocked[address]  # `blocked` says when it last had one
             else:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
@@ -553,9 +569,8 @@ class Mesh:
         self.routes.unblock_all(self.blocked, direct_routes)
 
     def _expire(self) -> None:
-        """Write the names, and then unblock the addresses that no longer need it. As long as there are unconfirmed
-        peers, no address is unblocked."""
-        if self.unconfirmed:  # their names and addresses stay until they are set again or dropped
+        """Write the names, and then unblock the addresses that no longer need to be blocked."""
+        if self.unconfirmed:  # no address is unblocked until the agent has set these peers again, or they are dropped
             self._keep_unconfirmed()
             return
 
@@ -565,14 +580,16 @@ class Mesh:
         former_report = self.names.report
         try:
             self.write_names()
-        except OSError:  # the agent learns of it from WRITE_HOSTS
-            # A name may be left in the file, so time alone unblocks nothing. Only the administrator's networks do.
+        except OSError:  # the agent sees this error at its next WRITE_HOSTS
+            # The hosts file may still have a name for an expired address, which must then stay blocked. So unblock only
+            # the addresses that lie in a network that the administrator has configured.
             expired_addresses = [address for address in expired_addresses if rules.covers(around.networks, address)]
         if self.names.report != former_report:
             self.has_news = True
 
         for address in expired_addresses:
-            self.remove_tunnel(address)  # in case that has failed before; repairs.py looks only at blocked addresses
+            # An earlier removal may have failed, and repairs.py won't retry it once the address is unblocked.
+            self.remove_tunnel(address)
             self.routes.unblock(address)
             del self.blocked[address]
 
