@@ -83,11 +83,11 @@ class Names:
                 self._restore(line)
 
     def is_reserved(self, address: Address, peer: Peer | None = None) -> bool:
-        """Return whether `address` has a name that `peer` may not replace. Without `peer`, this node is asking.
+        """Return whether `address` has a name that the newcomer may not replace. The newcomer is `peer`, or this node
+        if `peer` is None.
 
-        A name that came with a certificate is protected, or the agent could release it, and hand its traffic to an
-        accomplice. An approved peer may still replace it. A token's node may replace only its own name, or that of
-        another token's node which has its token's prefix.
+        A name that came with a certificate is protected. Otherwise the agent could release it, and hand its traffic to
+        an accomplice.
         """
         entry = self.entries.get(address)
         if entry is None or entry.admission is Admission.UNSIGNED:
@@ -96,13 +96,16 @@ class Names:
             return False
 
         # The name is protected, so the answer depends on how the newcomer was admitted.
-        if peer is None or not rules.needs_certificate(self._pinned, peer.name):
+        if peer is None or not rules.needs_certificate(self._pinned, peer.name):  # without a certificate
             return True
         token_prefix = peer.name[: get_prefix_length(peer)]
-        if not token_prefix:  # an owner has approved it
+        if not token_prefix:  # by an owner's approval, so it may replace any name
             return False
+
+        # A token has admitted the newcomer. The only approved name that it may replace is its own.
         if entry.admission is Admission.APPROVED:
             return entry.name != peer.name
+        # The name came with a token too. The newcomer may replace it if it starts with the newcomer's token prefix.
         return not entry.name.lower().startswith(token_prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
@@ -130,8 +133,8 @@ class Names:
     def claim(self, peer: Peer) -> None:
         """Give the accepted `peer` its name, in place of any entry with the same address or hosts name.
 
-        Nothing happens if the name is new and deferred, or if it would displace one that the agent must not be able to
-        release.
+        Nothing happens if the name is new and the agent has asked us not to write it yet (`is_name_deferred`), or if
+        the entry that has this hosts name is protected from `peer`.
         """
         hosts_name = rules.add_suffix(self._pinned, peer.name)
         former_address = self._address_of.get(hosts_name.lower())
@@ -140,19 +143,20 @@ class Names:
         is_new_name = former_entry is None or former_entry.name != peer.name
         if peer.is_name_deferred and is_new_name:
             return
-        # Two nodes' names can share a line, such as `db` and `DB`, or `db` and `db.suffix`.
+        # The former entry may be another node's: `db`, `DB` and `db.suffix` all count as the same hosts name.
         if former_address is not None and self.is_reserved(former_address, peer):
             return
 
-        if not rules.needs_certificate(self._pinned, peer.name):  # nothing has checked what it says about a token
+        if not rules.needs_certificate(self._pinned, peer.name):
+            # Any certificate that it has may be invalid, so the token key in it isn't recorded.
             self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
             return
 
         keys = list_revocable_keys(peer.public_key, peer.certificate)
+        was_approved = former_entry is not None and former_entry.admission is Admission.APPROVED
         if rules.is_approved(self._pinned, peer):
             self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
-        elif former_entry is None or former_entry.admission is not Admission.APPROVED:
-            # A token never replaces an approved entry, because the agent may be showing the node's old certificate.
+        elif not was_approved:  # an approved entry stays, because the agent may be showing the node's old certificate
             self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
 
     def claim_if_free(self, peer: Peer) -> None:
@@ -168,28 +172,31 @@ class Names:
                 del self._address_of[entry.hosts_name.lower()]
 
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
-        """Release the names with a `revoked` key, and the held ones that are unacceptable, too old or too many.
+        """Release the names with a `revoked` key, and the held names that are unacceptable, too old or too many.
 
-        `idle_s` has the address of each held name, and how long it has been without a tunnel.
+        A name is *held* if its peer is gone. `idle_s` maps each held name's address to its time without a tunnel.
         """
         if revoked:
             self._release_revoked(revoked)
 
         def rank(address: Address) -> tuple[int, float]:
             """Put the most trusted names first, and among equals, those that had a tunnel most recently."""
-            return list(Admission).index(self.entries[address].admission), idle_s[address]
+            most_trusted_first = list(Admission)
+            return most_trusted_first.index(self.entries[address].admission), idle_s[address]
 
         candidates = [address for address in idle_s if self._may_stay_held(address, idle_s[address])]
-        staying = sorted(candidates, key=rank)[: self._pinned.max_peers]
+        staying = sorted(candidates, key=rank)[: self._pinned.max_peers]  # --max-peers limits the held names too
         leaving = idle_s.keys() - staying
         self.release(*leaving)
 
     def write(self, *, held: Collection[Address], own: Address | None = None, at_exit: bool = False) -> bool:
-        """Make the acceptable names our only lines in the hosts file, and return whether any was missing.
+        """Make the acceptable names our only lines in the hosts file, and return whether a line had to be added.
 
-        `own` is this node's address, which may get a line too. `report` then lists the names that got no line, and
-        those whose addresses are `held`. A name that the operator uses gets its line back once they stop. Raises
-        OSError if the file can't be read or written.
+        A name gets no line for as long as the operator's own lines have it. `own` is this node's address, which may get
+        a line too. `held` has the addresses whose peer is gone.
+
+        This also sets `self.report`, which tells the agent which names got no line, and which are held. Raises OSError
+        if the file can't be read or written.
         """
         if self.hosts is None:
             return False
@@ -242,7 +249,7 @@ class Names:
     def _add(self, address: Address, name: str, admission: Admission, *keys: bytes) -> None:
         """Add an entry, in place of any that has the same address or the same hosts name."""
         hosts_name = rules.add_suffix(self._pinned, name)
-        former_address = self._address_of.get(hosts_name.lower(), address)
+        former_address = self._address_of.get(hosts_name.lower(), address)  # just `address` if the hosts name is new
         self.release(address, former_address)
 
         hex_keys = [key.hex() for key in keys]
