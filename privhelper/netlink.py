@@ -166,20 +166,22 @@ class Netlink:
     def dump(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> list[T]:
         """Request a list, such as all routes, and return what `parse` makes of each message. Raises OSError.
 
-        Where `parse` returns None nothing is kept, so a list of millions needs little memory.
+        Messages for which `parse` returns None are left out, so a list of millions needs little memory. If the list
+        changes while the kernel is sending it, we ask again. After DUMP_ATTEMPTS, the result may be incomplete.
         """
         for _ in range(DUMP_ATTEMPTS):
             items = []
-            flags = 0
+            seen_flags = 0
             for message in self._exchange(kind, body, _DUMP):
-                flags |= message.flags
+                seen_flags |= message.flags
                 if message.kind in (_ERROR, _DONE):
                     continue
                 item = parse(message.body)
                 if item is not None:
                     items.append(item)
 
-            if not flags & _DUMP_INTERRUPTED:  # otherwise the list has changed while the kernel was sending it
+            has_list_changed = seen_flags & _DUMP_INTERRUPTED
+            if not has_list_changed:
                 break
         return items
 
