@@ -128,6 +128,8 @@ def decode_request(request: bytes, *, has_owner: bool) -> tuple[Op, tuple[Any, .
     if len(body) != layout.size:
         raise Violation("wrong length")
     fields = layout.unpack(body)
+
+    # The first field is the attempt in SET_ADDR, and the topic in READ.
     match op:
         case Op.SET_ADDR if fields[0] > MAX_ATTEMPT:
             raise Violation("unknown attempt")
