@@ -34,8 +34,11 @@ class Record:
         return set(self._read_slots()) - {""}
 
     def save(self, lines: Set[str]) -> None:
-        """Make `lines` the file's content, and wait until it is on disk. A full disk must not stop the tunnels, so a
-        failure is only reported to `warn`, and once."""
+        """Make `lines` the file's content, and wait until it is on disk.
+
+        A full disk must not stop the tunnels, so this raises no OSError. It warns about the first failure in a row, and
+        the next call tries again.
+        """
         if self._fd is None or (lines == self.saved and not self._has_failed):
             return
 
@@ -45,7 +48,8 @@ class Record:
             if not self._has_failed:
                 self._warn(f"cannot record the blocked addresses and their names for the next boot: {error.strerror}")
             self._has_failed = True
-            self.saved &= lines  # the others may have been erased already
+            # The write may have erased any unwanted line, so we can be sure only of the old ones that are still wanted.
+            self.saved &= lines
         else:
             self._has_failed = False
             self.saved = set(lines)
