@@ -13,10 +13,10 @@ class Repairs:
 
     mesh: Mesh
     _host_addresses: frozenset[Address] = frozenset()  # as of the last check
-    _compared_at: tuple[int, int] | None = None  # the counts of changes and failures when the routes were last right
+    _counts_at_last_repair: tuple[int, int] | None = None  # of the host's changes, and of the mesh's failures
 
     def check(self, *, may_repair: bool = True) -> list[str]:
-        """Run `Mesh.check`, and if we `may_repair`, return a short label for each thing that was wrong.
+        """Run `Mesh.check`, and with `may_repair`, undo other programs' changes. Return a short label for each repair.
 
         Raises TunnelsLost if the link or its key is gone. If a step fails with OSError, the others still run, and the
         first such error is raised.
@@ -26,7 +26,7 @@ class Repairs:
 
         repaired: list[str] = []
         steps = [self.mesh.check, self._follow_host_addresses]
-        if may_repair:
+        if may_repair:  # `try_all` ignores what a step returns, so these two put their labels into `repaired`
             steps.append(lambda: repaired.extend(self._repair_routes()))
             steps.append(lambda: repaired.extend(self._repair_port()))
         try_all(*steps)
@@ -42,28 +42,32 @@ class Repairs:
         self._host_addresses = addresses
 
     def _repair_routes(self) -> list[str]:
-        """Repair the link, and the routes too if anything has changed or failed since they were last right."""
+        """Repair the link and the routes, and return a short label for each repair."""
         mesh = self.mesh
         repaired = mesh.routes.repair_link()
-        counts = mesh.host.count_changes(), mesh.failure_count
-        if counts == self._compared_at:  # a router's table is too long to read for nothing
+
+        # A router's routing table takes long to read, so stop here if nothing has changed or failed since last time.
+        counts = (mesh.host.count_changes(), mesh.failure_count)
+        if counts == self._counts_at_last_repair:
             return repaired
 
         present = mesh.host.read_own_routes()
-        tunnelled = {*mesh.peers.by_address, *mesh.unconfirmed.values()}
-        left_behind = (present.routed & mesh.blocked.keys()) - tunnelled  # tunnel routes whose peer is gone
-        for address in left_behind:
+        peer_addresses = {*mesh.peers.by_address, *mesh.unconfirmed.values()}
+        routed_addresses = present.routed & mesh.blocked.keys()  # we only ever route an address that we have blocked
+        for address in routed_addresses - peer_addresses:  # the peer is gone, but its tunnel route was left behind
             mesh.remove_tunnel(address)
-        repaired += mesh.routes.repair(present, mesh.blocked, tunnelled)
+        repaired += mesh.routes.repair(present, mesh.blocked, tunnelled=peer_addresses)
 
+        # A restored tunnel route has the link's MTU, but a relayed peer needs a smaller one.
         for peer in mesh.peers.by_key.values():
-            if peer.relay_port:  # a restored route lacks the smaller MTU
+            if peer.relay_port:
                 mesh.routes.route_peer(peer.overlay_addr, is_relayed=True)
-        self._compared_at = counts
+        self._counts_at_last_repair = counts
         return repaired
 
     def _repair_port(self) -> list[str]:
-        """Restore WireGuard's port. Raises TunnelsLost if another program has changed the device's key."""
+        """Restore WireGuard's port, and return ["port"] if it was wrong. Raises TunnelsLost if another program has
+        changed the device's key."""
         reading = self.mesh.device.read()
         if not reading.has_key:  # we don't keep the private key, so only the next launcher can restore it
             raise TunnelsLost(f"another program changed the key of interface {self.mesh.pinned.interface}")
