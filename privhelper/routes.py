@@ -75,8 +75,10 @@ class _Sizes(NamedTuple):
 
 
 class Routes:
-    """Changes the link with the ifindex `link`, so another link that takes its name is never touched. Blocking works
-    without one. Methods raise OSError.
+    """Changes our link, its routes and our routing rule. Methods raise OSError.
+
+    `link` is an ifindex, so another link that takes the same name is never touched. It may be 0 for work on the
+    blocking routes and the rule, which need no link.
 
     `address` is the one that the link has already. With `keeps_link`, the administrator created the link, so it is
     never deleted.
@@ -94,8 +96,10 @@ class Routes:
         self._routing = routing
         self._pinned = pinned
         self._link = link
-        self.assigned = address  # at first, the one that the previous helper has left
+        self.assigned = address  # the link's address; at first, the one that the previous helper has left
         self._keeps_link = keeps_link
+
+        # The number that marks our rule, and our blocking and direct routes. A route carries it in `ssthresh`.
         self._instance = u32(instance_number(pinned.interface))
         self._instance_metrics = nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
 
@@ -163,7 +167,8 @@ class Routes:
     # --- undoing other programs' changes; `repair_link` and `repair` return a short label for each fault
 
     def repair_link(self) -> list[str]:
-        """Restore the link's settings, the rule and the subnets' routes. Raises TunnelsLost if the link is gone."""
+        """Restore the link's settings, our routing rule and the accepted subnets' routes. Return a short label for each
+        fault in the settings or the rule. Raises TunnelsLost if the link is gone."""
         answer = self._routing.ask(rt.GET_LINK, self._encode_link())
         if answer is None:
             raise TunnelsLost(f"interface {self._pinned.interface} was deleted")
@@ -181,19 +186,22 @@ class Routes:
             self._routing.change(rt.NEW_LINK, self._encode_link(rt.IFF_UP) + settings)
 
         was_rule_missing = self.place_rule()
-        if was_rule_missing and self.assigned is not None:  # without an address, this is the first start
+        is_first_start = self.assigned is None  # a missing rule is then no fault
+        if was_rule_missing and not is_first_start:
             faults.append("routing rule")
 
-        for subnet in self._pinned.accepted_subnets:
+        for subnet in self._pinned.accepted_subnets:  # adding a route that exists already does nothing
             self.block(subnet)
             self.add_tunnel(subnet)
         return faults
 
     def place_rule(self) -> bool:
-        """Put our routing rule in front of other programs' rules, and return whether it was missing from there.
+        """Put our routing rule in front of other programs' rules, and return whether it had to be added or moved.
 
-        It may have to move again and again, because the kernel puts every rule that is added without a number first.
+        It may have to move again and again, because the kernel puts any rule that is added without a priority first.
         """
+        # Lower priorities come first, so ours must be below those of the other programs. That doesn't include the
+        # kernel, whose rule has priority 0, or other instances of wesher, whose rules have `suppress_ifgroup`.
         own_rules = {}  # by priority
         wanted_priority = RULE_PRIORITY
         for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), bytes):
@@ -201,7 +209,7 @@ class Routes:
             priority = unpack_int(rule.get(rt.RTA_PRIORITY, b""))
             if is_own_rule(body, self._pinned.interface):
                 own_rules[priority] = body
-            elif priority != 0 and _FRA_SUPPRESS_IFGROUP not in rule:  # not the kernel's, nor another instance's
+            elif priority != 0 and _FRA_SUPPRESS_IFGROUP not in rule:
                 wanted_priority = min(wanted_priority, priority - 1)
         wanted_priority = max(wanted_priority, _LOWEST_RULE_PRIORITY)
 
@@ -218,11 +226,11 @@ class Routes:
     def repair(
         self, present: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]
     ) -> list[str]:
-        """Add what the kernel lacks, given what is `present`: our address, the routes for the `blocked` addresses and
-        for those of them that are `tunnelled`, and the direct routes. Outdated direct routes are removed.
+        """Restore our address and our routes, and return a label for each kind of fault: "address" or "routes".
 
-        Return "address" and "routes" for what was missing. The direct routes just follow the host's networks, so they
-        don't count as a fault.
+        `present` is what the kernel has now. Each `blocked` address needs a blocking route, and a tunnel route too if
+        it is also `tunnelled`. The direct routes to accepted subnets are updated as well, but they just follow the
+        host's networks, so a change to them is no fault.
         """
         faults = set()
         if self.assigned is not None and self.assigned not in present.addresses:
@@ -230,25 +238,28 @@ class Routes:
             faults.add("address")
 
         for address in blocked:
-            was_wrong = self._repair_host_routes(present, address, needs_tunnel=address in tunnelled)
+            was_wrong = self._repair_routes_to(present, address, needs_tunnel=address in tunnelled)
             if was_wrong:
                 faults.add("routes")
 
         self._repair_direct_routes(present)
         return sorted(faults)
 
-    def _repair_host_routes(self, present: OwnRoutes, address: Address, *, needs_tunnel: bool) -> bool:
+    def _repair_routes_to(self, present: OwnRoutes, address: Address, *, needs_tunnel: bool) -> bool:
         """Restore the blocking route of `address`, and its tunnel route if it needs one. Return whether either had to
         be added."""
         has_tunnel = address in present.routed
         has_block = address in present.blocked
-        if address in present.shadowed:  # another program's route comes first, until ours are added again
+        if address in present.shadowed:
+            # Another program's route comes first. Remove ours, because adding them again puts them in front of it.
             self.remove_tunnel(address)
             self.unblock(address)
             has_tunnel = has_block = False
 
         if not has_block:
-            self.block(address, is_tunnelled=has_tunnel and needs_tunnel)
+            keeps_tunnel = has_tunnel and needs_tunnel  # the blocking route must then go behind the tunnel route
+            self.block(address, is_tunnelled=keeps_tunnel)
+
         lacks_tunnel = needs_tunnel and not has_tunnel
         if lacks_tunnel:
             self.add_tunnel(address)
@@ -271,7 +282,7 @@ class Routes:
     # --- messages
 
     def _read_sizes(self, address: Address) -> _Sizes | None:
-        """Return the sizes of the route that packets for `address` take, or None if that isn't our tunnel route."""
+        """Return the MTU and MSS of the route that packets for `address` take, or None if it isn't our tunnel route."""
         body = self._routing.ask(rt.GET_ROUTE, rt.encode_route(address, flags=rt.RTM_F_FIB_MATCH))
         if body is None:
             return None
