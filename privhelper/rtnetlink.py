@@ -177,7 +177,7 @@ def packed_destination(family: int, route: Mapping[int, bytes]) -> bytes:
 def next_hops(route: Mapping[int, bytes]) -> tuple[list[int], list[bytes]]:
     """Return the links and the packed gateways in a route's attributes. An IPv4 route may have an IPv6 gateway."""
     links = [unpack_int(route[RTA_OIF])] if RTA_OIF in route else []
-    hops = [route]  # the attributes of each next hop; a route with only one has them among its own
+    hops = [route]  # the attributes of each next hop. If there is only one hop, they are the route's own attributes
 
     # A route with several next hops lists them in RTA_MULTIPATH, each as a header followed by attributes.
     multipath = route.get(RTA_MULTIPATH, b"")
@@ -186,11 +186,12 @@ def next_hops(route: Mapping[int, bytes]) -> tuple[list[int], list[bytes]]:
         length, _, _, link = _NEXT_HOP.unpack_from(multipath, offset)
         links.append(link)
         hops.append(attributes(multipath[offset : offset + length], _NEXT_HOP.size))
-        offset += max(_NEXT_HOP.size, aligned(length))
+        offset += max(_NEXT_HOP.size, aligned(length))  # advance even if the length is invalid
 
     gateways = [hop[RTA_GATEWAY] for hop in hops if RTA_GATEWAY in hop]
     for hop in hops:
-        via = hop.get(RTA_VIA, b"")[2:]  # a gateway of another IP version, after its address family
-        if len(via) in (4, 16):
-            gateways.append(via)
+        # A gateway of the other IP version is in RTA_VIA instead, behind two bytes for its address family.
+        via_address = hop.get(RTA_VIA, b"")[2:]
+        if len(via_address) in (4, 16):  # IPv4 or IPv6
+            gateways.append(via_address)
     return links, gateways
