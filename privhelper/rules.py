@@ -82,14 +82,16 @@ _LOW_ORDER: Final = (
 def judge_peer(
     pinned: Pinned, peer: Peer, *, own_key: bytes, own_address: Address | None, revoked: Collection[bytes]
 ) -> PeerVerdict:
-    """Return the first reason to refuse `peer` that depends neither on the host's networks nor on other peers.
-    `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
+    """Return the first reason to refuse `peer`, or ACCEPTED. The host's networks and other peers aren't considered.
+
+    `revoked` holds the keys of the nodes and tokens that an owner has revoked.
+    """
     address = peer.overlay_addr
     net = pinned.overlay_net
 
     if revoked and any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
-    has_certificate = bool(pinned.owners) and is_certified(pinned.owners, net, peer)  # which covers its address
+    has_certificate = bool(pinned.owners) and is_certified(pinned.owners, net, peer)
     if needs_certificate(pinned, peer.name) and not has_certificate:
         return PeerVerdict.NOT_SIGNED
 
@@ -99,15 +101,17 @@ def judge_peer(
         return PeerVerdict.OUTSIDE_NET
     if address == own_address:
         return PeerVerdict.OWN_ADDRESS
-    fits_name = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
-    if not fits_name:
+
+    # The address must be derived from the name, unless the certificate vouches for it or static addresses are allowed.
+    may_have_address = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
+    if not may_have_address:
         return PeerVerdict.NOT_DERIVED
     if peer.endpoint in (own_address, address):
         return PeerVerdict.ENDPOINT_OVERLAY
 
     if peer.public_key == own_key:
         return PeerVerdict.OWN_KEY
-    has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
+    has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores this bit, so allowing it would give each key two forms
     if has_top_bit or is_low_order(peer.public_key):
         return PeerVerdict.WEAK_KEY
     return PeerVerdict.ACCEPTED
