@@ -72,7 +72,7 @@ class Server:
     _watchdog_at: float = NEVER
     _seen_changes: int = 0
     _has_host_changed: bool = False  # since the last check
-    _unanswered: set[Event] = field(default_factory=set)  # the news that was sent since the agent's last request
+    _pending_news: set[Event] = field(default_factory=set)  # the events that were sent since the agent's last request
     _refused_uids: set[int] = field(default_factory=set)  # each is logged only once
 
     def __post_init__(self) -> None:
@@ -87,7 +87,9 @@ class Server:
         if self.agent is not None:
             self._attach_agent(self.agent)
         else:
-            if self.mesh.unconfirmed:  # the previous helper's tunnels must not stay up forever without an agent
+            # The previous helper's tunnels must not stay up forever without an agent. So if there are any, start the
+            # same countdown as when an agent disconnects.
+            if self.mesh.unconfirmed:
                 self._advance_lifetime(Cause.DISCONNECT)
             self.manager.ready("waiting for the agent")
             self._ping_watchdog()
@@ -101,7 +103,8 @@ class Server:
             self._notice_changes()
 
     def _wait_and_handle(self) -> None:
-        """Wait until the next deadline, or handle the first source that is readable."""
+        """Wait until a socket or another source is readable, or until the next deadline. If several sources are
+        readable, handle only the one with the highest priority."""
         handlers = self._choose_handlers()
         poller = select.poll()
         for source in handlers:
@@ -112,7 +115,7 @@ class Server:
         timeout_ms = max(0.0, deadline - time.monotonic()) * 1000
         events_by_fd = dict(poller.poll(timeout_ms))
 
-        for source, handler in handlers.items():
+        for source, handler in handlers.items():  # in order of priority
             fd = source if isinstance(source, int) else source.fileno()
             if fd in events_by_fd:
                 handler()
@@ -162,14 +165,18 @@ class Server:
 
         self.manager.send("STATUS=serving the agent")
         self._attach_agent(agent)
-        if self.is_hosts_file_replaced:  # a handover needs an agent, which could be away during every check
+
+        # We restart to open a replaced hosts file only while an agent is connected. Try that now, because the agent
+        # could be disconnected during every periodic check.
+        if self.is_hosts_file_replaced:
             self._handle_replaced_hosts_file()
 
     def _attach_agent(self, agent: socket.socket) -> None:
         agent.setblocking(False)
         refuse_passed_fds(agent)
         self.agent = agent
-        self._unanswered = {Event.CHANGED, Event.REPAIRED}  # so no news is sent: it is about to read everything
+        # A new agent reads everything anyway, so it needs no news before its first request.
+        self._pending_news = {Event.CHANGED, Event.REPAIRED}
         self._advance_lifetime(Cause.CONNECT)
 
     def _on_request(self, agent: socket.socket) -> None:
@@ -202,20 +209,20 @@ class Server:
             self._advance_lifetime(Cause.BYE)
         self._send(reply)
 
-        self._unanswered.clear()
+        self._pending_news.clear()  # the request shows that the agent is reading, so each event may be sent again
         if self.mesh.has_news:
             self._send_news(Event.CHANGED)
 
         if self.listener is None:  # the launcher has started the agent, so the two processes are one service
             self.manager.alive()  # a request shows that the agent is alive, so the watchdog covers both processes
-            if op is Op.WRITE_HOSTS:
+            if op is Op.WRITE_HOSTS:  # the agent sends this once it has set all its peers
                 self.manager.ready("in the mesh")
 
     def _send_news(self, event: Event) -> None:
-        """Send `event` unless the agent has yet to act on the last one, so that news can't fill a slow one's socket."""
+        """Send `event`, but at most once between two requests, so that news can't fill a slow agent's socket."""
         self.mesh.has_news = False
-        if event not in self._unanswered and not self.mesh.is_down:
-            self._unanswered.add(event)
+        if event not in self._pending_news and not self.mesh.is_down:
+            self._pending_news.add(event)
             self._send(protocol.encode_reply(event))
 
     def _send(self, data: bytes) -> None:
@@ -283,13 +290,13 @@ class Server:
         began = time.monotonic()
         has_found_fault = self._check_and_log(may_repair=self._schedule.may_repair(began))
 
-        # More peers stretch the interval. But unconfirmed peers have a deadline, which the agent must not be able to
-        # postpone by adding others.
+        # The more peers there are, the later the next check comes. But it takes a check to drop the unconfirmed peers
+        # at their deadline, and the agent must not be able to postpone that by adding other peers.
         peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
         self._schedule.on_checked(began, time.monotonic(), has_found=has_found_fault, peer_count=peer_count)
 
         is_newly_replaced = self._handle_replaced_hosts_file()
-        if is_newly_replaced or has_found_fault:
+        if is_newly_replaced or has_found_fault:  # in both cases, the agent should set everything again
             self._send_news(Event.REPAIRED)
         elif self._has_host_changed or self.mesh.has_news:
             self._send_news(Event.CHANGED)
@@ -333,22 +340,27 @@ class Server:
                 os.write(self.removals, b"!")
 
     def _handle_replaced_hosts_file(self) -> bool:
-        """Look whether the hosts file has been replaced, and return True if that has happened since the last call.
+        """Update `is_hosts_file_replaced`, and return whether the file has been replaced since the last call.
 
-        The sandbox keeps us from opening the new file. So this also starts a handover to the next helper, provided that
-        there will be one, an agent is connected, and we have run for CHECK_INTERVAL_S.
+        The sandbox keeps us from opening the new file. So if there is one, this also starts a handover to the next
+        helper, where that is possible.
         """
         hosts = self.mesh.names.hosts
         if hosts is None:
             return False
         was_replaced = self.is_hosts_file_replaced
-        self.is_hosts_file_replaced = hosts.is_replaced()
+        self.is_hosts_file_replaced = hosts.is_replaced()  # also true if it was only deleted
 
-        # Without an agent, a restart would only put off the end of the tunnels.
-        is_settled = self.agent is not None and time.monotonic() > self.lifetime.started + CHECK_INTERVAL_S
-        if self.lifetime.has_successor and is_settled and hosts.has_replacement():
+        if self._may_hand_over() and hosts.has_replacement():
             self.log.warning(
                 "another file has replaced the hosts file; restarting to open it, while the tunnels stay up"
             )
             self._advance_lifetime(Cause.RESTART)
         return self.is_hosts_file_replaced and not was_replaced
+
+    def _may_hand_over(self) -> bool:
+        """Return whether we may exit of our own accord now, and leave the tunnels to the next helper."""
+        if self.agent is None:  # a restart would only postpone the removal of the tunnels
+            return False
+        has_run_long_enough = time.monotonic() > self.lifetime.started + CHECK_INTERVAL_S
+        return self.lifetime.has_successor and has_run_long_enough
