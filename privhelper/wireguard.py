@@ -81,10 +81,10 @@ class KernelDevice:
         return nullcontext()  # the kernel makes each change without a context switch
 
     def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool) -> None:
-        """Add or update `peer`. Any of `allowed_ips` that another peer has is taken from it.
+        """Add or update `peer`, and give it `allowed_ips`. If another peer has one of them, that peer loses it.
 
-        With `replaces_ips`, it loses the others that it had. WireGuard removes them all before it adds the new ones,
-        and drops the peer's packets in between.
+        With `replaces_ips`, WireGuard first removes all the allowed IPs that `peer` had, and drops its packets until
+        the new ones are added. Otherwise `peer` keeps its former allowed IPs too.
         """
         fields = [
             attribute(PEER_KEY, peer.public_key),
@@ -97,7 +97,7 @@ class KernelDevice:
             port = peer.port or self._pinned.wireguard_port
             sockaddr = SOCKADDR[version].pack(FAMILY[version], port.to_bytes(2, "big"), peer.endpoint.packed)
             fields.append(attribute(ENDPOINT, sockaddr))
-        self._set(nested(PEERS, nested(0, *fields)))
+        self._set(nested(PEERS, nested(0, *fields)))  # a list with one peer; list items have the type 0
 
     def remove_peer(self, key: bytes) -> None:
         fields = [attribute(PEER_KEY, key), attribute(_PEER_FLAGS, u32(_F_REMOVE_ME))]
@@ -221,10 +221,10 @@ class UserspaceDevice:
         return device_fields, separator + peer_lines
 
     def exchange(self, *lines: str) -> bytes:
-        """Send a request, and return the answer without its errno. Raises OSError if that isn't 0.
+        """Send a request, and return the answer without its final `errno=` line. Raises OSError if the errno isn't 0.
 
-        A late or malformed answer raises OSError (EPROTO) and also shuts the connection down, because the rest of it
-        would be mistaken for the next answer. The helper then exits.
+        If the answer is late or malformed, the rest of it would be mistaken for the next answer. So this then shuts the
+        connection down, which makes the helper exit, and raises OSError (EPROTO).
         """
         request = "\n".join(lines).encode("ascii") + b"\n\n"
         try:
@@ -233,7 +233,7 @@ class UserspaceDevice:
             answer = b""  # which counts as malformed
 
         # A well-formed answer ends with its errno and an empty line, and has no other empty line.
-        errno_at = max(0, answer.rfind(b"errno="))
+        errno_at = max(0, answer.rfind(b"errno="))  # 0 if there is none, and the match then fails
         ending = _END_OF_ANSWER.fullmatch(answer, errno_at)
         if ending is None or answer.count(b"\n\n") != 1:
             self._shut_down()
