@@ -25,8 +25,10 @@ def refuse_unsigned_change(daemon: Daemon, status: NodeStatus, options: StartOpt
     node = status.node
     statements = Statements(daemon.get(StatementSet).statements)
     certificates = _list_certificates(statements, node.public_key)
-    if not certificates or any(problem.fault in _COPY_FAULTS for problem in status.problems):
+    if not certificates:
         return
+    if any(problem.fault in _COPY_FAULTS for problem in status.problems):
+        return  # this host may be a copy of the approved node, and then it needs a new name
 
     name = options.node_name or node.name.raw
     if any(_covers(certificate, name, options) for certificate in certificates):
