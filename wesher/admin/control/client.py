@@ -87,7 +87,7 @@ def get(socket_path: str, kind: type[_T], timeout_s: float | None = None) -> _T:
 def stream(socket_path: str, kind: type[_T], subpath: str = "", *, is_endless: bool = True) -> Iterator[_T]:
     """Send a query, with `subpath` (such as /new) appended to its path, and yield each line of the answer as a `kind`.
 
-    An endless stream only has to begin within the timeout, whereas any other must never pause for that long. Raises
+    If `is_endless`, the timeout only applies to the start of the answer, and otherwise to every pause in it too. Raises
     DaemonNotRunning or ControlSocketError.
     """
     query = _format_get_request(kind.PATH + subpath)
@@ -96,9 +96,10 @@ def stream(socket_path: str, kind: type[_T], subpath: str = "", *, is_endless: b
         with closing(pieces):
             lines = _split_lines(pieces)
             status = _parse_http_status(next(lines, b""))
-            for line in lines:
-                if line == b"\r":  # the end of the headers
+            for header in lines:  # skip the headers, which end with a blank line
+                if header == b"\r":
                     break
+
             for line in lines:
                 yield _parse_answer(socket_path, status, line, kind)
 
@@ -194,7 +195,7 @@ def _exchange(
 
         while piece:
             yield piece
-            if is_stream:  # our own reader may be slow, such as a pager
+            if is_stream:  # don't count the time that the caller took, which may be writing to a pager
                 deadline = time.monotonic() + timeout_s
             connection.settimeout(None if is_endless else _remaining_seconds(deadline))
             piece = connection.recv(1 << 16)
