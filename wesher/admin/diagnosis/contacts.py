@@ -56,7 +56,9 @@ class ContactResult:
         """
         at_contact_port = _choose_result(self.endpoint_results)
         at_cluster_port = _choose_result(self.cluster_port_results)
-        if at_contact_port is None or at_cluster_port is None or at_cluster_port.has_cluster_key is False:
+        if at_contact_port is None or at_cluster_port is None:
+            return at_contact_port
+        if at_cluster_port.has_cluster_key is False:  # a node with another key says nothing about this contact
             return at_contact_port
 
         if at_contact_port.is_node:
@@ -146,8 +148,8 @@ def _resolve(host: str, interface: str) -> list[Address]:
 
 
 def _probe_contact(contact: Contact, settings: ProbeSettings, prober: EndpointProbe) -> ContactResult:
-    """Resolve the contact, and probe those of its addresses that are not our own. If it has another port than the
-    cluster port, and that doesn't answer over UDP, probe the cluster port too."""
+    """Resolve the contact, and probe those of its addresses that are not our own. If the contact's port isn't the
+    cluster port and doesn't answer over UDP, probe the cluster port too."""
     try:
         addresses = _resolve(contact.host, settings.interface)
     except OSError as error:

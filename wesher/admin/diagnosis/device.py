@@ -122,8 +122,7 @@ def _parse_endpoint_address(endpoint: str) -> Address:
 
 
 def watch_tunnel(first: Sample, read_sample: Callable[[], Sample]) -> Sighting:
-    """Watch a tunnel until a packet arrives, or until one is overdue. If it comes from a new endpoint, wait as long
-    again to see whether the old one is still in use."""
+    """Poll a guest's tunnel, and return whether packets have arrived since the `first` sample, and from where."""
     began = time.monotonic()
     endpoints = [first.endpoint]
     while True:
@@ -134,11 +133,11 @@ def watch_tunnel(first: Sample, read_sample: Callable[[], Sample]) -> Sighting:
         sighting = Sighting(is_heard=sample.received_bytes > first.received_bytes, endpoints=endpoints)
 
         if len(endpoints) > 1:
-            limit_s = 2 * MAX_SILENCE_S
+            limit_s = 2 * MAX_SILENCE_S  # the endpoint has changed, so wait to see whether the old one is still in use
         elif sighting.is_heard:
-            limit_s = _MIN_WATCH_S
+            limit_s = _MIN_WATCH_S  # a second device with the same key may still show up
         else:
-            limit_s = MAX_SILENCE_S
+            limit_s = MAX_SILENCE_S  # by then, a keepalive is overdue
         if sighting.is_alternating or time.monotonic() - began >= limit_s:
             return sighting
 

@@ -79,10 +79,10 @@ class TunnelExaminer:
 
     def explain_status(self) -> list[str]:
         """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
-        tunnel, with the cause that `wesher why` would find. A fault makes this wait and refresh the status."""
+        tunnel, with the cause that `wesher why` would find. This also sets `subjects` and `unreached`."""
         if find_admission_fault(self._status):  # without tunnels, there is nothing to examine
             return [str(problem) for problem in self._status.problems]
-        if any(find_faults(self._status)):
+        if any(find_faults(self._status)):  # give brief faults time to pass
             time.sleep(HEALING_S)
             self._refresh_status()
 
@@ -96,10 +96,12 @@ class TunnelExaminer:
         faults = [*find_faults(self._status), *tunnel_faults]
         self.subjects = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
 
+        # A tunnel that works, but runs over TCP, may be hiding a closed UDP port.
         tcp_peers = [peer for peer in list_carried(self._status) if self._is_proven(peer.name)]
         if udp_fault := self._find_udp_fault(tcp_peers):
             self.subjects[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
-        return [*errors, *self.subjects]
+        fault_lines = list(self.subjects)
+        return errors + fault_lines
 
     def _test_expected_tunnels(self) -> list[StatusFault]:
         """Test all tunnels that should work, remember the results, and return the faults of the broken ones. Raises
@@ -121,8 +123,8 @@ class TunnelExaminer:
     def _explain_faults(
         self, faults: Sequence[StatusFault], *, has_broken_tunnels: bool
     ) -> dict[str, tuple[Name, ...]]:
-        """Look for the causes of `faults` by examining the first few nodes that they name. Return a line for each fault
-        that still stands, mapped to the peers that it is about."""
+        """Look for the causes of `faults` by examining the tunnels to the first few nodes that they name. Return a line
+        for each fault that the tests don't supersede, mapped to the peers that it is about."""
         distinct_names = dict.fromkeys(finding.examined for finding in faults if finding.examined is not None)
         names = list(distinct_names)[:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
@@ -132,7 +134,8 @@ class TunnelExaminer:
         peers_by_line = {}
         for finding in faults:
             steps = steps_by_name.get(finding.examined, {})
-            if not _is_superseded_by_tests(finding.fault.fault, steps, has_broken_tunnels=has_broken_tunnels):
+            diagnosis = finding.fault
+            if not _is_superseded_by_tests(diagnosis.fault, steps, has_broken_tunnels=has_broken_tunnels):
                 line = finding.explain(find_cause(steps))
                 peers_by_line[line] = finding.peers
         return peers_by_line
@@ -171,15 +174,17 @@ class TunnelExaminer:
         """Return the fault that may be the reason why the tunnels to `tcp_peers` run over TCP. Return None if there is
         none, or if this network just blocks UDP. carriers.py has the table that this follows."""
         ports = self._read_ports()
-        # For each of these peers, another one that shows that this node's UDP gets as far.
+        # Map each TCP peer to a comparable peer that this node does reach over UDP, or to None if there is none.
         udp_peers = {peer.name: find_udp_peer(self._status, peer) for peer in tcp_peers}
 
+        # This node is public. Its own ports are in doubt, unless UDP works with another peer.
         if not self._status.node.hidden:
             names = abbreviate_list([name for name, udp_peer in udp_peers.items() if udp_peer is None])
             if not names:
                 return None
             return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports())
 
+        # This node is behind NAT. If its UDP reaches another peer, it is the TCP peer's ports that are closed.
         closed_peers = [name for name, udp_peer in udp_peers.items() if udp_peer is not None]
         if closed_peers:
             return Fault.NEEDLESSLY_OVER_TCP(
@@ -189,7 +194,7 @@ class TunnelExaminer:
                 wireguard_port=ports.wireguard,
             )
 
-        # One open port is enough to show that it is this network which blocks UDP.
+        # If another node behind NAT (a witness) reaches any of these peers over UDP, it is this network that blocks it.
         if not tcp_peers or any(self._find_witness(peer.name) for peer in tcp_peers[:MAX_EXAMINED_PEERS]):
             return None
         names = abbreviate_list(list(udp_peers))
@@ -275,7 +280,7 @@ class TunnelExaminer:
 
     def find_forbidding_rule(self, far: Name, port: int, behind: Address | None = None) -> Diagnosis | None:
         """Ask `far` whether its access rules keep this node from `port`, there or on a host `behind` it, and return the
-        fault if they do. Port 0 stands for a ping that it would have to forward."""
+        fault if they do. Port 0 stands for a ping to the host `behind` it."""
         question = {"name": far.raw}
         if behind is not None:
             question["destination"] = str(behind)
@@ -332,12 +337,15 @@ class TunnelExaminer:
         return find_live_public_peer(self._status)
 
     def _find_witness(self, public: Name) -> Name | None:
-        """Return a witness that the UDP port of the node `public` is open: a node behind NAT that it reaches through a
-        tunnel over UDP. Only a few are tried, and failed ones last."""
+        """Return a node behind NAT that has a working tunnel over UDP to the node `public`, or None. Such a witness
+        shows that the UDP port of `public` is open. Only a few nodes are tried, and failed ones last."""
 
         def is_reached(hidden: Name) -> bool:
             report = self._ask_for_report(public, about=hidden)
-            return report is not None and report.is_tcp_open is True and not report.is_over_tcp
+            if report is None:
+                return False
+            tunnel_works = report.is_tcp_open is True  # a connection to a node behind NAT goes through the tunnel
+            return tunnel_works and not report.is_over_tcp
 
         candidates = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
         candidates.sort(key=lambda peer: peer.state == "failed")
@@ -529,14 +537,15 @@ class TunnelExaminer:
         if fault is None:
             return Fault.NO_MEMBER_HERE(name=name)
         if fault.fault is Fault.UDP_CLOSED and probed.cluster_port_results:
-            return Fault.NO_MEMBER_HERE(name=name)  # the contact has another port, which is for networks without UDP
+            # The contact's port isn't the cluster port. Such a port is for networks without UDP, so it needs none.
+            return Fault.NO_MEMBER_HERE(name=name)
         return fault
 
     def _explain_missing_node(
         self, contact: Contact, probed: ContactResult, best: EndpointResult, cluster_port: int
     ) -> Diagnosis | None:
-        """Return why no node has answered at `contact`, if the kind of address or port explains it. It may be a
-        container on this host, another port than the cluster port, or a host in a subnet that nobody routes."""
+        """Return why no node has answered at `contact`, or None if none of these causes applies: the address is that of
+        a container on this host, the port isn't the cluster port, or the host is in a subnet that nobody routes."""
         name = Name(contact.host)
         if fault := self._find_bridge_fault(best.endpoint.ip):
             return fault

@@ -45,7 +45,9 @@ def examine_guest(
     rules = parse_rules(daemon.settings.get_text("allow"))
     steps["rules"] = _examine_rules(rules, status.node.name, guest, port)
 
-    for firewall, fault in zip(ingress.against_guests, ingress.find_closed_to_guests(rules), strict=True):
+    firewalls = ingress.against_guests  # this host's other firewalls that close ports to guests
+    faults = ingress.find_closed_to_guests(rules)  # one for each of them, in the same order
+    for firewall, fault in zip(firewalls, faults, strict=True):
         is_about_port = not port or any(first <= port <= last for first, last in firewall.tcp)
         is_about_guest = firewall.source is not None and guest.address in firewall.source
         if is_about_port and is_about_guest:

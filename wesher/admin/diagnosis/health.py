@@ -142,7 +142,7 @@ def _convert_agent_problems(status: NodeStatus) -> Iterator[StatusFault]:
     """Yield the problems that the agent reports. Those that merely follow from the failure of other nodes are left out,
     or replaced by that failure."""
     failed_names = {str(peer.name) for peer in status.peers if peer.state == "failed"}
-    lost_nodes = _list_lost_public_nodes(status)
+    lost_nodes = _list_lost_public_nodes(status)  # the most recent failure first
 
     for problem in status.problems:
         if problem.fault is Fault.NETWORK_GATEWAY_DOWN and str(problem.values["name"]) in failed_names:
@@ -346,6 +346,7 @@ def find_broken_tunnels(
     `open_ports` says how to open it on this host."""
     peers = list_expected_tunnels(status)
     proofs = {name: proof for name, proof in proofs.items() if name in peers}  # a peer may have failed during the test
+    # If any peer behind NAT has got through to this node, this node's port must be open.
     is_port_open = any(proof.works and peers[name].is_hidden for name, proof in proofs.items())
 
     names_by_symptom: dict[Fault, list[Name]] = {}
@@ -355,7 +356,7 @@ def find_broken_tunnels(
         elif proof.works:
             continue
         elif status.node.hidden:
-            # This node's network, the peer's port and a relay all look the same until the tunnel is examined.
+            # The cause may be this node's network, the peer's port or a relay. Only examining the tunnel can tell.
             fault = Fault.RELAYED_SILENT if peers[name].is_hidden else Fault.TUNNEL_DOWN
             yield StatusFault(fault(name=name), examined=name)
         else:
@@ -462,7 +463,7 @@ def _find_gossip_fault(peer: ListedPeer) -> Diagnosis | None:
         return None  # gossip only reaches such a peer through its tunnel, which is tested separately
 
     is_default_port = peer.gossip_addr is not None and peer.gossip_addr.port == _DEFAULT_CLUSTER_PORT
-    port = _DEFAULT_CLUSTER_PORT if is_default_port else "port of --cluster-port"
+    port = _DEFAULT_CLUSTER_PORT if is_default_port else "port of --cluster-port"  # follows "UDP" or "TCP" in the fix
     if peer.missed_pings >= MIN_MISSED_PINGS:
         return Fault.GOSSIP_SILENT(name=peer.name, protocol="UDP", number=peer.missed_pings, port=port)
     if peer.failed_dials >= MIN_FAILED_DIALS:

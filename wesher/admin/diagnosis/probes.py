@@ -240,7 +240,8 @@ class EndpointProbe:
             except OSError:
                 answer = None
 
-        if isinstance(answer, ErrorReply):  # unless it rate-limits this host, the node has only one of our older keys
+        if isinstance(answer, ErrorReply):
+            # Either the node has our key and is rate-limiting this host, or it only has one of our older keys.
             is_rate_limited = answer.error == RATE_LIMIT_ERROR_TEXT
             return EndpointResult(endpoint, tcp_errno=0, has_cluster_key=is_rate_limited)
         if isinstance(answer, Ack) and answer.seq_no == number:
@@ -325,8 +326,8 @@ class EndpointProbe:
         return None
 
     def _probe_own_port(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
-        """Ping with our gossip port as the reply address, and return whether the answer arrives there. Return None if
-        this cannot be tried, or if the node only replies to the source port."""
+        """Return whether the node's datagrams reach our gossip port, by sending a ping that asks for the answer there.
+        Return None if this cannot be tried, or if the node answers to the ping's source port instead."""
         gossip_socket = self._own_port.udp
         local_ip = _read_local_address(udp)
         if gossip_socket is None:
@@ -356,14 +357,18 @@ class EndpointProbe:
                 raise
 
         # The full size doesn't get through, so try the largest that still might, and the common ones below it.
-        upper_bound = min(_read_path_mtu(udp, endpoint), needed_bytes - 1)
+        kernel_mtu = _read_path_mtu(udp, endpoint)
+        largest_untried = needed_bytes - 1
+        upper_bound = min(kernel_mtu, largest_untried)
         smaller_sizes = [size for size in _COMMON_PACKET_SIZES if size < upper_bound]
         answered_sizes = self._find_answered_sizes(udp, [upper_bound, *smaller_sizes], header_bytes)
         if answered_sizes:
             return max(answered_sizes)
 
-        is_bound_from_kernel = upper_bound < needed_bytes - 1
-        return upper_bound if is_bound_from_kernel else None
+        # No size was answered, so all that we have is the kernel's limit, if it knows of a lower one.
+        if kernel_mtu < largest_untried:
+            return kernel_mtu
+        return None
 
     def _find_answered_sizes(self, udp: socket.socket, sizes: Collection[int], header_bytes: int) -> set[int]:
         """Send a ping of each packet size at once, and return the answered sizes. If there are none, try again."""

@@ -184,14 +184,14 @@ def _await_answers(selector: selectors.BaseSelector, timeout_s: float) -> dict[N
 
 def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
     """Send packets to a silent peer until it answers, or until the counters at both ends show whether they arrive.
-    Return None if the deadline has already passed."""
+    Return what that has shown, or None if the deadline had passed before the test could begin."""
     if time.monotonic() >= deadline:
         return None
 
     near_reports: list[ListedPeer | Tunnel | None] = [peer]
     far_reports: list[Tunnel | None] = []
-    answer_ms = None
-    is_repeated = False
+    answer_ms = None  # of the test packets that each round ends with
+    is_repeated = False  # whether the test has started over, which it does at most once
     while True:
         near, far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
         near_reports.append(near.tunnel)
@@ -201,12 +201,14 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         if answer_ms is not None and proof.comes_back:
             return Proof(answer_ms)
         has_peer_failed = near.state == "failed"
-        is_refused = proof.refusal is not None and len(far_reports) > 2  # a new node needs a moment
+        # A refusal only counts from the third round on, because a new node takes a moment to be accepted.
+        is_refused = proof.refusal is not None and len(far_reports) > 2
         if has_peer_failed or is_refused or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 
         if time.monotonic() >= deadline:
-            # A Go node reports nothing, and its packets may answer those from before the test, so watch it once more.
+            # A Go node reports no counters, so the packets that come back are our only evidence. They may be late
+            # answers to traffic from before the test, so start over and see whether more arrive.
             needs_repetition = far.tunnel is None and proof.comes_back and not is_repeated
             if not needs_repetition:
                 return _conclude_at_deadline(proof)
@@ -256,13 +258,15 @@ def _send_test_packets(peer: ListedPeer, gossip: Endpoint, interface: str) -> fl
 def infer_packet_arrival(
     sender: Sequence[ListedPeer | Tunnel | None], receiver: Sequence[ListedPeer | Tunnel | None]
 ) -> bool | None:
-    """Tell from successive byte counters of both ends whether packets arrive. Return None if they are inconclusive."""
+    """Return whether the sender's packets arrive at the receiver, or None if their byte counters don't tell. Each
+    argument is that end's reports, oldest first, with None where it gave none."""
     if receiver[0] is None or receiver[-1] is None:
         return None
 
     received_bytes = _sum_increases([report.rx_bytes for report in receiver if report is not None])
     if received_bytes > 0:
-        # Without a report from the sender, whole handshake initiations prove nothing (see _INITIATION_BYTES).
+        # A peer keeps sending handshake initiations even if it receives nothing. So without a report from the sender,
+        # a byte count that could consist of initiations alone proves nothing.
         may_be_initiations = sender[-1] is None and received_bytes % _INITIATION_BYTES == 0
         if not may_be_initiations:
             return True

@@ -46,7 +46,8 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
 
 
 def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
-    """Return how an owner approves this node. The values include a short `approval` if the helper confirms the keys."""
+    """Return the fault of an unapproved node, with the command that approves it. If the helper confirms the name and
+    keys, the fault also has the value `approval`: a short form of that command, with a fingerprint for the keys."""
     settings = daemon.settings
     node = status.node
     net = parse_overlay_net(settings.get_text("overlay-net"))
@@ -56,7 +57,8 @@ def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
     if name is None or key is None or gossip_key is None:
         return _explain_unconfirmed_approval(node, net, daemon.interface)
 
-    # The agent's word for its address only counts if that is one of those that the name yields.
+    # Prefer the configured address. The agent may lie, so only use its address if that can be derived from the name.
+    # `address` stays empty for the name's first derived address, which the command doesn't need to mention.
     address = settings.find("address") or ""
     is_agent_plausible = is_derived(_read_own_range(settings, net), name.encode(), node.overlay_addr)
     if not address and is_agent_plausible:

@@ -120,7 +120,7 @@ def _check_member(facts: TunnelFacts) -> Step:
     near = facts.near
     far = facts.far
     for here, there in ((near, far), (far, near)):
-        if here.tunnel is not None and is_ignoring(here):
+        if here.tunnel is not None and is_ignoring(here):  # it discards the other end's gossip
             return _make_refusal_step(here, there, here.tunnel.refusal)
 
     far_state = near.state  # each end reports the state in which it sees the other
@@ -148,17 +148,18 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     if local is None or local.outer is None:
         return _check_reported_ports(facts.near, far, facts)
 
-    probe = local.outer
+    # If the advertised address is silent, and the far end's packets come from another one, it is behind NAT.
+    probe = local.outer  # of the gossip port, outside the tunnel
     is_silent = probe.tcp_errno != 0 and not probe.is_udp_answered
-    source = _get_proven_source(facts, facts.near)
-    if is_silent and source is not None:
-        return _make_undetected_nat_step(far, source)
+    other_source = _get_proven_source(facts, facts.near)
+    if is_silent and other_source is not None:
+        return _make_undetected_nat_step(far, other_source)
 
     ports = facts.gossip_port, facts.wireguard_port
     fault = find_contact_fault(far.name, probe, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
         return good(f"{far.addr} responds over TCP and UDP")
-    if fault.fault is Fault.UDP_CLOSED and facts.witness:
+    if fault.fault is Fault.UDP_CLOSED and facts.witness:  # another node does reach the far end over UDP
         return broken(_blame_own_network(facts))
     return broken(fault)
 
@@ -212,7 +213,7 @@ def _check_return_path(facts: TunnelFacts) -> Step:
     if far.tunnel is None:
         return unknown(f"{far.name} runs the Go wesher, which does not report this")
 
-    # The far end only reports the source of the near end's packets if that isn't the advertised address.
+    # `source_ip` is set if the near end's packets come from an address other than the one that it advertises.
     is_seen_elsewhere = far.tunnel.source_ip is not None
     if far.tunnel.is_tcp_open is False and is_seen_elsewhere and not facts.is_hidden(near):
         return _make_undetected_nat_step(near, _get_proven_source(facts, far))
@@ -246,9 +247,11 @@ def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocol
     if facts.is_hidden(target):
         if local is None or not local.proof.works:
             return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
-        if asking.state == "failed":  # not a firewall, because a node behind NAT sends first
+        if asking.state == "failed":
+            # `asking` sees the target as failed. A firewall can't cause that, because a node behind NAT sends first.
             return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
-        if target is facts.far and local.proof.answer_ms is None:  # it drops more than just this port
+        if target is facts.far and local.proof.answer_ms is None:
+            # Nothing at all has answered through the tunnel, so the target drops more than just this port.
             return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))
 
     is_this_node = local is not None and target is facts.near
@@ -315,19 +318,19 @@ def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
     proof = local.proof
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
-    if facts.witness and not proof.arrives:
+    if facts.witness and not proof.arrives:  # another node's packets reach the far end, but ours don't seem to
         return broken(_blame_own_network(facts))
     if not proof.works:
         nat_step = _blame_relay_or_nat(facts, proof)
         if nat_step is not None:
             return nat_step
-    if facts.near.state == "failed":
+    if facts.near.state == "failed":  # the state in which the near end sees the far end
         return unknown(f"no response through the tunnel because {far.name} has failed")
 
-    # If WireGuard itself gets through, the far end's firewall drops what comes out of the tunnel.
-    if proof.works and local.ping_ban:  # it may be dropping nothing but gossip
-        return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
     if proof.works:
+        # WireGuard itself gets through, so the far end's firewall drops what comes out of the tunnel.
+        if local.ping_ban:  # we couldn't ping, so for all we know, only the gossip port is closed
+            return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
         return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
 
     if local.outer is not None and local.outer.is_wireguard_port_closed:

@@ -67,6 +67,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
             member = _find_member(members, endpoint)
             subnet_steps = examine_subnet_host(examiner, status, members, endpoint)
 
+    # An address in a subnet is examined as a host there, even if it is a member's, unless that member is this node.
     far = Name(target) if member is None else member.name
     if subnet_steps and far != examiner.own_name:
         return far, subnet_steps
@@ -87,8 +88,8 @@ def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]
 def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
     """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
     # A member that joined with a token also looks failed once the token expires, but then it is no longer approved.
-    is_lost_instance = member.token is not None and member.approved and member.state == "failed"
-    if is_lost_instance and examiner.find_peer(member.name) is None:
+    is_failed_token_node = member.token is not None and member.approved and member.state == "failed"
+    if is_failed_token_node and examiner.find_peer(member.name) is None:
         return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}
 
     steps = examine_pair(examiner, examiner.own_name, member.name)
@@ -97,7 +98,7 @@ def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Cont
 
     if target in examiner.list_port_contacts():
         steps["connection"] = examiner.examine_port_contact(target)
-    elif member.overlay_addr is not None and "tunnel" in steps:
+    elif member.overlay_addr is not None and "tunnel" in steps:  # the steps may have stopped before the tunnel
         service = Endpoint(member.overlay_addr, target.port)
         steps["connection"] = _examine_service(examiner, member.name, service, interface)
     return steps

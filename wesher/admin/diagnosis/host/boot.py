@@ -17,7 +17,8 @@ from wesher.common.wording.faults import Diagnosis, Fault
 
 
 def find_blocking_failure(interface: str) -> Iterator[Diagnosis]:
-    """Yield a fault if the block unit of the service that runs `interface` has failed since the boot."""
+    """Yield a fault if wesher-block.service, or its instance for `interface`, has failed since the boot. That unit
+    blocks the overlay addresses until wesher has started."""
     service = find_helper_service(interface)
     _, _, instance_name = service.partition("@")
     unit = Instance(instance_name).get_unit("block")
@@ -27,7 +28,7 @@ def find_blocking_failure(interface: str) -> Iterator[Diagnosis]:
 
     directory = ""
     with suppress(PermissionError):
-        directory = read_text(path).strip()
+        directory = read_text(path).strip()  # the mount that the unit couldn't wait for, if that is why it failed
     if directory:
         yield Fault.MOUNTED_TOO_LATE(directory=directory, path=path)
     else:

@@ -34,6 +34,7 @@ def _check_service(instance: Instance) -> Iterator[Diagnosis]:
     """Yield a fault if the instance's egress unit is meant to confine the agent's user, but that user is unconfined."""
     unit = instance.get_unit("egress")
     state = show_unit(unit, "LoadState", "ActiveState", "NRestarts", "ExecMainStatus", "Result")
+    # The unit confines the user with an nftables table, and exits with NO_TABLE_STATUS if it is meant to have none.
     is_table_expected = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
     if not is_table_expected:
         return

@@ -35,18 +35,18 @@ _ANYWHERE: Final = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 _PORT_QUERY: Final = struct.Struct("=??H")  # IPv6 or IPv4, TCP or UDP, the port
 
 
-def find_closed_firewall(gossip: int, tunnels: int, *, is_ipv6: bool) -> Diagnosis | None:
-    """Return a fault if this host's own firewall closes a public node's `gossip` or WireGuard (`tunnels`) port. This
-    reads the rules, because the nodes that the firewall locks out can't be asked to probe it, and the connections that
-    this node opens itself keep working."""
+def find_closed_firewall(gossip: int, wireguard: int, *, is_ipv6: bool) -> Diagnosis | None:
+    """Return a fault if this host's own firewall closes a public node's gossip or WireGuard port. This reads the rules,
+    because the nodes that the firewall locks out can't be asked to probe it, and the connections that this node opens
+    itself keep working."""
     closed_ports = []
-    for protocol, port in (("TCP", gossip), ("UDP", gossip), ("UDP", tunnels)):
+    for protocol, port in (("TCP", gossip), ("UDP", gossip), ("UDP", wireguard)):
         if _is_dropped(protocol.lower(), port, is_ipv6=is_ipv6):
             closed_ports.append(f"{protocol} {port}")
     if not closed_ports:
         return None
 
-    advice = explain_opening_ports(gossip, tunnels, lambda: is_ipv6)
+    advice = explain_opening_ports(gossip, wireguard, lambda: is_ipv6)
     return Fault.FIREWALL_CLOSED(ports=_join_with_and(closed_ports), open_ports=advice)
 
 
@@ -103,36 +103,37 @@ def _answer_port_query(record: bytes) -> bool:
         return False
 
 
-def explain_opening_ports(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
-    """Return how to open the `gossip` and WireGuard (`tunnels`) ports of this host. If it has a firewall that we know,
-    the text ends with the commands. `is_ipv6` tells whether the nodes talk over IPv6, and is only called if the IP
-    versions have separate rules."""
-    outside = f"open TCP {gossip}, UDP {gossip} and UDP {tunnels} in any security group or router in front of this host"
-    if commands := _suggest_commands(gossip, tunnels, is_ipv6):
+def explain_opening_ports(gossip: int, wireguard: int, is_ipv6: Callable[[], bool]) -> str:
+    """Return how to open the gossip and WireGuard ports of this host. If it has a firewall that we know, the text ends
+    with the commands. `is_ipv6` tells whether the nodes talk over IPv6, and is only called if the IP versions have
+    separate rules."""
+    ports = f"TCP {gossip}, UDP {gossip} and UDP {wireguard}"
+    outside = f"open {ports} in any security group or router in front of this host"
+    if commands := _suggest_commands(gossip, wireguard, is_ipv6):
         return f"{outside}; for its own firewall, run: {commands}"
     if is_in_container() or _find_input_chains() is None:
         return f"{outside}, and in its own firewall if it has one"
     return f"{outside}, on which no firewall was found"
 
 
-def _suggest_commands(gossip: int | None, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
+def _suggest_commands(gossip: int | None, wireguard: int, is_ipv6: Callable[[], bool]) -> str:
     """Return a command line that opens the ports in this host's firewall, or "" if we know of none. `gossip` is None
-    for guests, who only need the WireGuard port, `tunnels`."""
+    for guests, who only need the `wireguard` port. `is_ipv6` is only called if the IP version matters."""
     if os.path.exists(_FIREWALLD):
-        return _format_firewalld_commands(gossip, tunnels)
+        return _format_firewalld_commands(gossip, wireguard)
     if _is_ufw_enabled():
-        return _format_ufw_commands(gossip, tunnels)
+        return _format_ufw_commands(gossip, wireguard)
 
     has_iptables = bool(find_program("iptables"))
     chains = _find_input_chains()
     if chains is None and glob.glob(_ENABLED_NFTABLES):
-        return ""  # only root can see what the chains are called
+        return ""  # nftables is in use, but only root can see what its chains are called
 
     nft_chains = _select_nft_chains(chains or [], is_ipv6, has_iptables=has_iptables)
     if nft_chains:
-        return _format_nft_commands(nft_chains, gossip, tunnels)
+        return _format_nft_commands(nft_chains, gossip, wireguard)
     if has_iptables:
-        return _format_iptables_commands(gossip, tunnels, is_ipv6=is_ipv6())
+        return _format_iptables_commands(gossip, wireguard, is_ipv6=is_ipv6())
     return ""
 
 
@@ -149,24 +150,24 @@ def _select_nft_chains(
     return [(family, name) for family, name in chains if family in ("inet", own_family)]
 
 
-def _format_firewalld_commands(gossip: int | None, tunnels: int) -> str:
-    options = f"--add-port={tunnels}/udp"
+def _format_firewalld_commands(gossip: int | None, wireguard: int) -> str:
+    options = f"--add-port={wireguard}/udp"
     if gossip:
         options = f"--add-port={gossip}/tcp --add-port={gossip}/udp {options}"
     return f"sudo firewall-cmd --permanent {options} && sudo firewall-cmd --reload"
 
 
-def _format_ufw_commands(gossip: int | None, tunnels: int) -> str:
+def _format_ufw_commands(gossip: int | None, wireguard: int) -> str:
     if gossip:
-        return f"sudo ufw allow {gossip} && sudo ufw allow {tunnels}/udp"
-    return f"sudo ufw allow {tunnels}/udp"
+        return f"sudo ufw allow {gossip} && sudo ufw allow {wireguard}/udp"
+    return f"sudo ufw allow {wireguard}/udp"
 
 
-def _format_nft_commands(chains: list[tuple[str, str]], gossip: int | None, tunnels: int) -> str:
+def _format_nft_commands(chains: list[tuple[str, str]], gossip: int | None, wireguard: int) -> str:
     """Return the commands that open the ports in each of the `chains`, followed by a shell comment on their limits."""
-    matches = [f"udp dport {tunnels}"]
+    matches = [f"udp dport {wireguard}"]
     if gossip:
-        matches = [f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}"]
+        matches = [f"tcp dport {gossip}", f"udp dport {{ {gossip}, {wireguard} }}"]
 
     commands = []
     for family, chain in chains:
@@ -178,11 +179,11 @@ def _format_nft_commands(chains: list[tuple[str, str]], gossip: int | None, tunn
     return f"{line}  # until the next boot, unless you add them to /etc/nftables.conf"
 
 
-def _format_iptables_commands(gossip: int | None, tunnels: int, *, is_ipv6: bool) -> str:
+def _format_iptables_commands(gossip: int | None, wireguard: int, *, is_ipv6: bool) -> str:
     program = "sudo ip6tables" if is_ipv6 else "sudo iptables"
-    matches = [f"udp --dport {tunnels}"]
+    matches = [f"udp --dport {wireguard}"]
     if gossip:
-        matches = [f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{tunnels}"]
+        matches = [f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{wireguard}"]
     return " && ".join(f"{program} -I INPUT -p {match} -j ACCEPT" for match in matches)
 
 

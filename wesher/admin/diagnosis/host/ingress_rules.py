@@ -159,6 +159,7 @@ def read_ingress(
     except (OSError, ListingError):
         return replace(ingress, is_readable=False)
 
+    # Leave out the ports that are redirected, as to a container, because those never pass the input chains.
     tcp = _exclude_translated(tcp, prerouting_chains)
     udp = _exclude_translated(udp, prerouting_chains)
     wesher_ports = [*own_ports, read_port(read_text(GUESTS_FILE))]
@@ -168,7 +169,7 @@ def read_ingress(
 
     return replace(
         ingress,
-        own_ports=tuple((port, port) for port in wesher_ports),
+        own_ports=tuple((port, port) for port in wesher_ports),  # as ranges
         firewalls=firewalls,
         against_guests=against_guests,
         drops_replies=drops_replies,

@@ -92,7 +92,8 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
             )
             return broken(fault)
 
-    # No rule is certain to drop the packet, but one that we can't predict may drop it or its reply.
+    # No rule is certain to drop the packet, but one that we can't predict may drop it or its reply. To check that, pair
+    # each chain with the packet that passes through it.
     passages = [(_assume_local_destination(base), packet) for base in inputs]
     passages += [(base, connection.make_reply()) for base in bases if base.hook == "output"]
     return _judge_doubts(passages, f"no firewall closes port {port} to {connection.source}")
@@ -113,7 +114,7 @@ def _examine_forwarding(connection: Connection) -> Step:
 
     packet = connection.make_first_packet(exits)
     reply = connection.make_reply(exits)
-    passages = []
+    passages = []  # each chain, paired with each packet that passes through it
     for base in read_base_chains(address.version, ["forward"]):
         passages += [(base, packet), (base, reply)]
     return _judge_doubts(passages, f"no firewall keeps {connection.source} from {connection.target}")
