@@ -105,7 +105,9 @@ def replace_file_and_apply(before: str, after: str) -> None:
 
 
 def enforce(before: str, after: str) -> Sequence[str]:
-    """Replace the file's text `before` with `after`, update the link and the firewall to match, and return warnings.
+    """Change the guests' file from `before` to `after`, update the link and the firewall to match, and return warnings.
+
+    `before` is empty if there is no file yet.
 
     This is for a mesh file: unlike in `replace_file_and_apply`, nothing is rolled back. Only the peers that differ are
     touched, because `wg syncconf` makes wireguard-go reopen its socket and lose packets. Raises UserError if a step
@@ -116,7 +118,7 @@ def enforce(before: str, after: str) -> Sequence[str]:
     stale_keys = {key for key, addresses in read_routed_peers().items() if wanted_peers.get(key) != addresses}
     disconnect(stale_keys)
 
-    # The link is restarted if its key, address or port changes.
+    # Stop the link if its key, address or port changes, or may have changed. It is started again below.
     if is_up() and (not before or read_link(before) != link):
         save_file(before or after)  # wg-quick can't stop a link without a file
         _stop_link()
@@ -125,8 +127,9 @@ def enforce(before: str, after: str) -> Sequence[str]:
     outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))
     if not is_up():
         _update_link()
-        outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))  # the interlock needs the link
-    upkeep.warn_and_start_services(upkeep.Outcome())  # without the warnings, which go to the caller
+        # Apply the plan again, because its fail-closed routes (gateway/interlock.py) need the link to be up.
+        outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))
+    upkeep.warn_and_start_services(upkeep.Outcome())  # an empty outcome prints no warnings; the caller gets them
 
     _add_missing_peers(wanted_peers)
     needs_name_server = any(guest.names for guest in read_guests(after))
@@ -324,7 +327,8 @@ def _update_link() -> None:
     elif has_systemd():
         try:
             _enable_service()
-            _run("systemctl", "restart", SERVICE)  # it may count as active if somebody has removed the link
+            # `start` would do nothing if somebody has removed the link while the service still counts as active.
+            _run("systemctl", "restart", SERVICE)
         except CommandError:
             _disable_service()
             raise CommandError(
@@ -490,10 +494,11 @@ def find_public_host(daemon: Daemon) -> str:
 
 
 def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] = ()) -> tuple[Network, ...]:
-    """Return the public IPv4 addresses of this node and of the endpoint `host`, which the guests' exit must leave out.
+    """Return the public IPv4 addresses of this node and of `host`, the endpoint that the guests connect to.
 
-    They may be those of a router, which shows its settings to whoever asks from the inside. A lying agent could only
-    leave its own address out. The `former` ones stay if the agent or the resolver doesn't answer.
+    Guests who use this node as their exit must not reach these addresses: they may be a router's, which shows its
+    settings to whoever asks from the inside. The worst that a lying agent can do is keep its own address off the list.
+    If the agent or the resolver doesn't answer, the addresses that were listed before, `former`, are included.
     """
     addresses: set[Address] = set()
     networks: set[Network] = set()

@@ -37,7 +37,7 @@ class GuestRecord(NamedTuple):
 
 
 def read_guest_record(instance: Instance) -> GuestRecord:
-    """Return the entries that can be read."""
+    """Return this node's record of known and revoked guests. Damaged lines are skipped, and reported in `problem`."""
     path = instance.retired_guests_file
     try:
         lines = _read_lines(path)
@@ -52,7 +52,7 @@ def read_guest_record(instance: Instance) -> GuestRecord:
         try:
             if line.startswith("guest "):
                 known.append(_parse_guest(line))
-            elif line.endswith("="):
+            elif line.endswith("="):  # the padding of a key in base64
                 keys.append(parse_public_key(line))
             elif line != _HEADING:
                 address, _, _zone = line.partition("%")
