@@ -30,9 +30,9 @@ _WIREGUARD_GO: Final = "wesher-wireguard-go"
 def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[str], None]) -> None:
     """Install `release`, the directory that this process runs from.
 
-    Raises UserError if something is in the way, or if a service doesn't start with it, in which case the previous
-    version is restored. A package manager has already deleted that version, and an error would only leave the package
-    half-configured, so there a failed start is a warning.
+    Raises UserError if something is in the way. If a service fails to start, this restores the previous version and
+    raises UserError too. If `is_packaged`, a failed start is only a warning: the package manager has already deleted
+    the previous version, and an error would leave the package half-configured.
     """
     with layout.lock(), umask(0o022):
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
@@ -48,7 +48,8 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         if can_run_services():
             _restart_services(outdated, release, say, can_roll_back=not is_packaged)
             _renew_one_shot_services()
-            if take_over or not go_files:
+            keeps_go_wesher = bool(go_files) and not take_over
+            if not keeps_go_wesher:
                 _provide_wireguard(start=not go_files)
 
         if not is_packaged:
@@ -112,8 +113,7 @@ def _check_location(release: str, *, is_packaged: bool) -> None:
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
-    """Raise UserError if another installation is in the way, and otherwise return the files of a Go wesher. A package
-    is already unpacked at this point, and has done its own checks before."""
+    """Raise UserError if another installation is in the way. Return the files of the Go wesher, if there is one."""
     package = layout.get_package_format()
     if package and not is_packaged:
         raise UserError(f"wesher is installed as a .{package} package; upgrade that, or run: sudo wesher uninstall")
@@ -121,7 +121,7 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
     go_files = run_take_over(release, "--list")
     if take_over:
         run_take_over(release, "--check")
-    elif go_files and not package:
+    elif go_files and not package:  # a package has done its own checks, and is already unpacked by now
         raise UserError(
             f"another wesher is installed ({' '.join(go_files)}); if it is the Go program, add --take-over to replace "
             "it and stay in its mesh"
@@ -153,11 +153,15 @@ def _choose_services_to_restart(release: str, *, is_packaged: bool) -> dict[str,
 
 def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = False) -> None:
     """Create the users and the settings file, and switch the system's files over to `release`. Raises OSError, or
-    UserError if a user can't be created or take-over.sh fails."""
+    UserError if a user can't be created or take-over.sh fails.
+
+    `take_over` moves a Go wesher's files aside first. `is_trial` replaces even files that belong to our package.
+    """
     settings_source = SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default"
     settings = read_text(settings_source)
-    lacks_landlock = landlock.get_abi_version() == 0 and "WESHER_SANDBOX" not in read_variables(settings)
-    if lacks_landlock:
+    lacks_landlock = landlock.get_abi_version() == 0
+    must_relax_sandbox = lacks_landlock and "WESHER_SANDBOX" not in read_variables(settings)
+    if must_relax_sandbox:
         settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
 
     os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
@@ -174,7 +178,7 @@ def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = Fal
 
     selinux.add_drop_ins(release)
     selinux.restore_labels(SETTINGS_FILE, *layout.list_system_files())
-    if lacks_landlock:
+    if must_relax_sandbox:
         warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
 
 
@@ -186,8 +190,10 @@ def _load_system_files() -> None:
 def _restart_services(
     outdated: dict[str, str], release: str, say: Callable[[str], None], *, can_roll_back: bool
 ) -> None:
-    """Restart the `outdated` services with `release`. If one fails, go back to the version that it was running and
-    raise UserError, or only warn if there is no going back."""
+    """Restart the services with `release`. `outdated` maps each unit to the release that it has been running.
+
+    If a unit fails, restore its previous release and raise UserError. If that release can't be restored, only warn.
+    """
     units = list(outdated)
     _load_system_files()
     if units:
@@ -198,7 +204,7 @@ def _restart_services(
 
     unit = failed_units[0]
     problem = f"{unit} failed to start with wesher {os.path.basename(release)}"
-    previous = outdated[unit]  # after an interrupted upgrade, the link `current` no longer shows it
+    previous = outdated[unit]  # the link `current` may have moved on already, in an interrupted upgrade
     if not can_roll_back or not os.path.isdir(previous):
         warn(f"{problem}; see: sudo journalctl -u {unit}")
         return

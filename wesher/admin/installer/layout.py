@@ -53,8 +53,8 @@ def lock() -> Iterator[None]:
 def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable[[], None]]:
     """Write the release's files under temporary names, and yield a function that makes it the installed version.
 
-    That function needs no free space, so a full disk leaves the previous version as it was. A trial replaces even a
-    package's files, until `return_files_to_package`. Raises OSError.
+    That function needs no free space, so a full disk leaves the previous version as it was. A package's files are
+    left alone, unless `is_trial`: then they are replaced until `return_files_to_package` is called. Raises OSError.
     """
     if get_package_format() and not is_trial:
         yield lambda: None  # the package manager has done it all
@@ -66,12 +66,13 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
     directories = _list_parents(files) - files
 
     recorded = set(read_text(_RECORD).splitlines())  # the paths that earlier installations have created
-    obsolete = recorded - files - directories
+    needed = files | directories
+    obsolete = recorded - needed
     new_directories = sorted(path for path in directories if not os.path.exists(path))
     new_record = "".join(f"{path}\n" for path in sorted({*recorded, *files, *new_directories}))
 
     with ExitStack() as stack:
-        stack.callback(_remove, new_directories)  # only those that are still empty
+        stack.callback(_remove, new_directories)  # on exit, remove those that have stayed empty
         for directory in new_directories:
             os.mkdir(directory)
 

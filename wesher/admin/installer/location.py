@@ -36,13 +36,14 @@ def find_obstacle_after_boot(release: str) -> str:
         return ""
 
     mount = mounts_above[0]  # the nearest
-    if "noauto" in mount_options[mount]:
+    if "noauto" in mount_options[mount]:  # it isn't mounted at boot
         return ""
     if "noexec" in mount_options[mount]:
         return f"wesher will not start after a reboot, because /etc/fstab mounts {mount} noexec; remove that option"
 
-    mounted = [line.split()[1] for line in read_text("/proc/self/mounts").splitlines()]
-    if has_systemd() and str(mount) not in mounted:  # in an image, nothing is mounted yet
+    # If it isn't mounted now, the files are in the directory underneath. An unbooted image has no mounts to check.
+    current_mounts = [line.split()[1] for line in read_text("/proc/self/mounts").splitlines()]
+    if has_systemd() and str(mount) not in current_mounts:
         return f"the next boot will mount {mount} over wesher's files; uninstall wesher, mount it, and install again"
     return ""
 

@@ -151,7 +151,7 @@ def stop_everything() -> None:
     """Leave every mesh, disable the units, and undo what outlives them: forwarding rules and blocked routes. Raises
     UserError if a service won't stop."""
     if has_systemd():
-        _leave_every_mesh()  # after a mere stop, the other nodes would hold this node's name
+        _leave_every_mesh()  # after a mere stop, the other nodes would keep this node's name reserved
         _stop_and_disable_units()
     elif is_unbooted_image():
         _delete_boot_links()
@@ -161,9 +161,10 @@ def stop_everything() -> None:
     if os.path.isdir("/run/wesher.gateway"):
         _run_wesher("gateway", "--remove")
 
-    _leave_every_mesh()  # no helper can start and block the addresses again now
+    # Leaving also unblocks the addresses. Do it again, now that no helper can start and block them anew.
+    _leave_every_mesh()
     for directory in Path("/var/lib").glob("wesher-priv*"):
-        with suppress(OSError):  # it may hold a node key
+        with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key
             directory.rmdir()
 
 

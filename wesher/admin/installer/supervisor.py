@@ -106,9 +106,10 @@ def resume() -> None:
 
 
 def supervise() -> None:
-    """Install and test the recorded release, and then keep it or go back. This is the unit's main function.
+    """Install and test the release on trial, and then keep it or restore the previous one.
 
-    Only the unit's first start finds the stage RECEIVED. Any later one, as after an exception, goes back.
+    This is the unit's main function. At the unit's first start, the stage is RECEIVED. Any other stage means that an
+    earlier run was interrupted, for example by an exception, and then the previous release is restored.
     """
     trial = Trial(**json.loads(read_text(_RECORD)))
     with layout.lock(), umask(0o022):
@@ -195,13 +196,13 @@ def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
     is_other_release = trial.release != trial.previous
     try:
         _switch_to(trial.previous)
-    except OSError:
-        if is_other_release:  # the disk may have filled up
+    except OSError:  # the disk may have filled up, so make room and try again
+        if is_other_release:
             layout.delete_release(trial.release)
         _switch_to(trial.previous)
 
     _restart_with_previous(trial)
-    if not baselines:  # only the unit's first start has those from before the upgrade
+    if not baselines:  # the baselines from before the upgrade are lost if the unit has restarted
         baselines = take_baselines()
     remaining_fault = await_health(baselines)
 
