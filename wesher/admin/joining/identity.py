@@ -60,11 +60,12 @@ def list_faults(status: NodeStatus | None) -> set[Fault]:
 def check_invited_name(service: InstalledService, invited: str) -> None:
     """Raise CommandError unless this host can simply take the name from a token.
 
-    A token renames no member, and overrides no setting. Nor may a host keep what a mesh file has given it under
-    another name, because those would be the wrong access rules.
+    A host that has another name so far can't if it is a member already, or if that name is configured. Nor can it if
+    it has settings from a mesh file, because their access rules were meant for the old name.
     """
     text = read_text(service.settings_file)
-    is_manual = isinstance(service, ManualService)  # only a helper that runs as a service of its own has the setting
+    # WESHER_NODE_NAME only applies if the helper runs as a service of its own, which it doesn't without systemd.
+    is_manual = isinstance(service, ManualService)
     configured = "" if is_manual else service.find_setting("WESHER_NODE_NAME", text)
     settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured})
     present = find_own_name(settings)
@@ -107,7 +108,7 @@ def choose_node(
     *,
     has_joined: bool,
 ) -> NodeChoice:
-    """Return the node that this host becomes.
+    """Return the name with which this host joins, and whether it needs a new node key.
 
     `settings` is the text of the service's file, and `has_joined` says whether the saved state belongs to the mesh in
     question. Raises CommandError if this host is a copy of a node with the same name, and ValueError for an invalid
@@ -119,12 +120,14 @@ def choose_node(
 
     if not has_joined:
         recorded_name = read_recorded_name(service.unit.options.get_text("key-dir"), service.interface)
-        return NodeChoice(name, needs_new_key=recorded_name not in ("", name))
+        is_key_for_other_name = recorded_name not in ("", name)
+        return NodeChoice(name, needs_new_key=is_key_for_other_name)
     if status is not None and _is_key_unusable(status, name):
         return NodeChoice(name, needs_new_key=True)
     if configured_name:
         return NodeChoice(name)
 
+    # No name is configured. A node with an owner keeps its name, even if its host has been renamed.
     owners = service.find_setting("WESHER_OWNER", settings)
     if not owners:
         return NodeChoice(name)

@@ -139,9 +139,9 @@ class _Answer(Generic[_T_co]):
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """Why a contact hasn't answered. `number` is as in `MeshView.failures`."""
+    """Why a contact hasn't answered. `error_number` is as in `MeshView.failures`."""
 
-    number: int
+    error_number: int
 
 
 @dataclass(eq=False)
@@ -218,14 +218,14 @@ def _query_mesh(
 
     answers = [result for result in results if isinstance(result, _Answer)]
     view = MeshView(
-        failures=tuple(result.number for result in results if isinstance(result, _Failure)),
+        failures=tuple(result.error_number for result in results if isinstance(result, _Failure)),
         answered=tuple(answer.endpoint for answer in answers),
     )
     if not answers:
         return view
 
     member_lists = _select_answers(answers, PushPull)
-    if not member_lists:  # in a mesh with an owner, a stranger only gets the door's answer
+    if not member_lists:  # a mesh with an owner sends outsiders a DoorAnswer instead of its members (swim/door.py)
         doors = _select_answers(answers, DoorAnswer)
         return replace(
             view,
@@ -379,7 +379,8 @@ def _ask(
     keyring: Keyring,
     is_wanted: Callable[[], bool] = lambda: True,
 ) -> _Answer[_T_co] | _Failure:
-    """Send `request` over TCP, and return the contact's answer, which must be one of `kinds`, or why there is none."""
+    """Send `request` over TCP, and return the contact's answer, which must be one of `kinds`, or why there is none.
+    The attempt to connect is cancelled once `is_wanted` returns False."""
     try:
         stream = _connect(contact, is_wanted)
     except socket.gaierror:

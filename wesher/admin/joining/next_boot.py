@@ -48,7 +48,8 @@ class NextBoot:
         return _was_enabled_when_read(self.service)
 
     def describe(self) -> list[str]:
-        """Return lines that tell the user what to expect of the next boot, after `disable_service`."""
+        """Return lines that tell the user what to expect of the next boot. Call `disable_service` first: if this
+        process is root, the lines assume that the service has been disabled."""
         if self.service is None:
             return []
         name = self.service.name

@@ -97,8 +97,11 @@ def _format_settings(invitation: Invitation, environment: Mapping[str, str]) -> 
 
 
 def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeStatus:
-    """Sign the node if the token can, and return its status once the other nodes' names resolve. Raises UserError if
-    the node hasn't started, been signed and got a tunnel within WAIT_S, and ValueError for an invalid setting."""
+    """Sign the node's certificates if the token can sign, wait for its tunnels, and return its status.
+
+    Raises UserError unless the node has started, is signed and has a tunnel within WAIT_S. Raises ValueError for an
+    invalid setting.
+    """
     unit = Service(words=(), variables=environment, settings={}, helper=None)
     pod = InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
     signing = SelfSigning.of(pod, _settle_owners(invitation, environment))
@@ -107,10 +110,11 @@ def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeSta
     is_admitted = signing is None or _sign_before(deadline, signing)
     has_tunnel = is_admitted and _await_tunnels(pod, deadline)
 
-    status = pod.read_status()  # which only comes once the names of the working tunnels are written
+    # The status only arrives once the names of the peers with working tunnels are written, so they resolve after this.
+    status = pod.read_status()
     if status is None:
         raise CommandError("the node has not started; see the logs of the containers wesher-helper and wesher-agent")
-    if not is_admitted:
+    if not is_admitted:  # signing is refused while the helper's settings don't fit this token
         raise CommandError("the node runs with the settings of another token; delete the pod")
     if not has_tunnel:
         for line in TunnelExaminer(pod.daemon).explain_status():
