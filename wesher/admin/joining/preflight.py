@@ -95,8 +95,11 @@ def has_held_key(saved: SavedState, key: bytes) -> bool:
 
 
 def is_partitioned(service: InstalledService, status: NodeStatus, contacts: MeshContacts, key: bytes) -> bool:
-    """Query the contacts, and return whether some answer but none of those is among this node's live peers. That
-    happens when neighbours lose their server and still have each other. A node without live peers gets False."""
+    """Return whether this node and its live peers are cut off from the contacts' part of the mesh.
+
+    That is so if some contacts answer a query, but none of those is a live peer. It happens when neighbours lose their
+    server and still have each other. A node without live peers gets False.
+    """
     live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
     if not live:
         return False
@@ -159,7 +162,7 @@ def _diagnose_silence(contacts: MeshContacts, errors: Sequence[int], signing: Se
 
     failures = abbreviate_list(_describe_failures(contacts, errors))
     versions = {_describe_ip_version(attempt.host) for attempt in attempts}
-    has_no_route = set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL}
+    has_no_route = set(errors).issubset({errno.ENETUNREACH, errno.EADDRNOTAVAIL})
     if has_no_route and len(versions) == 1:
         return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
 

@@ -36,9 +36,11 @@ _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
 
 
 def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
-    """Return the token's settings as variables. WESHER_JOIN only gets DNS names and contacts with a port, because
-    addresses go to the state file. A plain token says nothing about the range, so a node that another one has admitted
-    keeps its address."""
+    """Return the token's settings as variables.
+
+    WESHER_JOIN only gets DNS names and contacts with a port, because plain addresses go to the state file. A token
+    without a grant leaves WESHER_ADDRESS_RANGE alone, so a node that an earlier token has admitted keeps its address.
+    """
     settings = {
         "WESHER_JOIN": ",".join(map(str, invitation.lasting_contacts)),
         "WESHER_OVERLAY_NET": invitation.overlay_net,
@@ -117,22 +119,33 @@ def _remove_pairs(text: str, variables: Collection[str]) -> str:
 
 
 def _insert_pairs(text: str, values: Mapping[str, str]) -> str:
-    """Return `text` with a comment and an assignment for each of the `values` that isn't the default."""
-    lines = [f"{name}={value}\n" for name, value in values.items() if value != _OPTIONS[name].default]
-    if not lines:
+    """Return `text` with a pair of lines for each of the `values` that isn't the default: a comment that repeats the
+    assignment, and the assignment itself."""
+    pairs = ""
+    for name, value in values.items():
+        if value != _OPTIONS[name].default:
+            assignment = f"{name}={value}\n"
+            comment = JOIN_MARK + assignment
+            pairs += comment + assignment
+    if not pairs:
         return text
-    pairs = "".join(f"{JOIN_MARK}{line}{line}" for line in lines)
 
-    # They go below the leading comments, and below any empty assignment of these variables. Such a line sets nothing,
-    # but it would count if it came after ours.
-    variables = "|".join(values)
-    assignment = rf"^[ \t]*(?:{variables})[ \t]*=.*(?:\n|\Z)"
-    position = max(match.end() for match in re.finditer(f"{_HEAD}|{assignment}", text, re.MULTILINE))
-
+    position = _find_insertion_point(text, values.keys())
     head = text[:position]
     if head and not head.endswith("\n"):
         head += "\n"
     return head + pairs + text[position:]
+
+
+def _find_insertion_point(text: str, variables: Collection[str]) -> int:
+    """Return the offset in `text` below its leading comments, and below every assignment of these `variables`.
+
+    Only empty assignments can be left. They set nothing, but would override ours if they came later.
+    """
+    any_variable = "|".join(variables)
+    assignment = rf"^[ \t]*(?:{any_variable})[ \t]*=.*(?:\n|\Z)"
+    matches = re.finditer(f"{_HEAD}|{assignment}", text, re.MULTILINE)  # _HEAD always matches, even in an empty file
+    return max(match.end() for match in matches)
 
 
 def check_owner(place: str, text: str, invited: str) -> None:
