@@ -58,7 +58,7 @@ def check_environment(start: PlannedStart) -> CheckOutput:
 def check_privileges(start: PlannedStart) -> CheckOutput:
     """Check that this user has the privileges that the start needs."""
     uid = os.geteuid()
-    has_helper = Component.HELPER in start.components
+    has_helper = Component.HELPER in start.components  # as a separate service
     if start.is_root_assumed:
         yield warning(
             f"uid {uid} cannot start wesher without CAP_NET_ADMIN; this checks a start by root, so use sudo to see "
@@ -70,7 +70,7 @@ def check_privileges(start: PlannedStart) -> CheckOutput:
         yield ok("root; wesher drops this privilege after starting")
     elif has_helper:
         yield ok(f"CAP_NET_ADMIN as uid {uid}")
-    else:
+    else:  # without root, the launcher starts agent and helper under its own user
         yield ok(f"CAP_NET_ADMIN as uid {uid}; both processes will run as this user")
 
 
@@ -142,6 +142,7 @@ def check_helper_socket(start: PlannedStart) -> CheckOutput:
         yield error(f"no helper answers on {path}: {missing.strerror}; start wesher-privhelper, or correct the path")
         return
 
+    # Connecting takes search permission (x) on every parent directory, and write permission (w) on the socket.
     parents = list_path_prefixes(path)[:-1]
     denied = [parent for parent in parents if not has_permission(os.stat(parent), agent, stat.S_IXOTH)]
     if not stat.S_ISSOCK(info.st_mode):
@@ -412,9 +413,10 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
                 f"{hosts_file} cannot be opened ({reason}), so systemd cannot pass it to the helper, which would never "
                 "start; make it writable, or use the drop-in no-hosts-file.conf"
             )
-            return
+            return  # the check below could report the same file again
 
-    if obstacle := find_read_only_obstacle(service):
+    obstacle = find_read_only_obstacle(service)
+    if obstacle:
         yield error(str(obstacle))
 
 

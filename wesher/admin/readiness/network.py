@@ -60,18 +60,19 @@ def check_bind_address(start: PlannedStart) -> CheckOutput:
     if isinstance(start.bind_address, START_FAILURES):
         raise start.bind_address
     advertised, why = start.advertised_addr
-    report = start.address_report
+    report = start.address_report  # how the nodes in --join see this one, if any has answered
     assert advertised is not None  # noqa: S101 - something is bound
 
     if report is not None and not report.is_reached:
         yield ok("this node is behind NAT or a firewall, so it gossips through its tunnels")
         return
-    if report is None and start.is_running and not start.is_address_fixed:  # it may have learned another address
+    if report is None and start.is_running and not start.is_address_fixed:
+        # The running daemon may have learned another address than the one predicted here.
         yield ok(f"{start.bind_address.bind} is bound; `sudo wesher status` shows the advertised address")
         return
 
     address = advertised.ip
-    if report is not None and not is_of_this_host(report.source):
+    if report is not None and not is_of_this_host(report.source):  # NAT translates the address
         address = report.source
         why = "other nodes reach this node at that address"
     yield ok(f"{start.bind_address.bind} is bound, {address} is advertised ({why})")
@@ -149,7 +150,8 @@ def _rate_contact(
 
     fault = find_contact_fault(name, best, ports, get_port_advice)
     if fault:
-        is_hidden = best.is_own_ip_reached is False  # and the contact is not a Go node, which wouldn't have said so
+        # False means that the contact has tried to connect back to this node and failed. A Go node leaves it at None.
+        is_hidden = best.is_own_ip_reached is False
         if fault.fault is Fault.UDP_CLOSED and is_hidden:
             fault = Fault.ONLY_TCP(**fault.values)
         return warning(f"{name}: {fault}")
@@ -196,17 +198,20 @@ def check_backend(start: PlannedStart) -> CheckOutput:
         return
 
     kind = start.options.wireguard
-    if kind != "userspace":
+    may_use_kernel = kind != "userspace"
+    may_use_wireguard_go = kind != "kernel"
+
+    if may_use_kernel:
         is_in_kernel = predict_kernel_wireguard()
         if is_in_kernel:
             yield ok("in the kernel")
             return
-        if is_in_kernel is None:
+        if is_in_kernel is None:  # it is unknown, so go on to check the fallback
             yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-        elif kind == "kernel":
+        elif not may_use_wireguard_go:
             raise make_no_wireguard_error(kind)
 
-    if kind != "kernel":
+    if may_use_wireguard_go:
         yield from _check_wireguard_go(start)
 
 
@@ -439,10 +444,11 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     unforwarded = [network for network in networks if not _is_forwarded(network, can_read_rules=can_read_rules)]
     if unforwarded:
         command = "sudo wesher gateway"
-        if not set(unforwarded) <= _read_configured_subnets(interface):
+        unconfigured = set(unforwarded) - _read_configured_subnets(interface)
+        if unconfigured:  # without options, the command would not know of these
             command += f" --interface {interface} --routes {_format_subnets(networks)}"
         yield warning(f"packets from the mesh to {_format_subnets(unforwarded)} are not forwarded; run: {command}")
-    elif can_read_rules:
+    elif can_read_rules:  # all subnets are forwarded, but the setup may still deserve a warning
         plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
         _, warnings = judge(plan, read_plan_exits(plan))
         yield from map(warning, warnings)

@@ -204,7 +204,7 @@ class PlannedStart:
         bind_addr = IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind
         if self.is_address_fixed:
             advertised_addr = make_endpoint(self.config.advertised_addr, 0).ip
-            node_name = ""  # so that the probes don't ask for this node's address
+            node_name = ""  # without a name, a probe doesn't ask the contact how it sees this node
         else:
             advertised_addr = None
             node_name = self.pinned.node_name
@@ -247,7 +247,8 @@ def _list_usable_answers(contact_results: Sequence[ContactResult], advertised: E
     if _is_any_cluster_port_open(contact_results):
         return usable
 
-    # With no other way to those contacts, an answer through a proxy in front of their other port counts too.
+    # A contact with another port in --join may be behind a proxy, whose private address it then reports as ours. The
+    # filter above has dropped such answers, but with the cluster port closed, there is no other way to those contacts.
     for answer in answers:
         if answer.asked in asked_at_other_port and is_proxied(answer.asked, answer.report, advertised.ip):
             usable.append(answer)
@@ -267,6 +268,7 @@ def plan_start(options: StartOptions) -> PlannedStart:
     options contradict each other."""
     components = _find_components(options)
     if Component.HELPER in components:
+        # The helper is checked too, so its options on the command line aren't refused, as they are for an agent alone.
         check_option_conflicts(replace(options, command_line_names=()))
     else:
         check_option_conflicts(options)
