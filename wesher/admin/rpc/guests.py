@@ -77,7 +77,8 @@ class GuestFacts(NamedTuple):
 def gather_guest_facts(unit: str) -> GuestFacts:
     """Return this node's record of guests, and the guests that it serves for this mesh.
 
-    After an error, whatever has been read so far is returned, because revoking a node takes every other node's facts.
+    An error only sets `problem`, and whatever has been read so far is returned. Failing would keep the owner from
+    revoking a node, for which they need the facts of every other node.
     """
     instance = Instance.of_unit(unit)
     record = read_guest_record(instance)
@@ -86,6 +87,8 @@ def gather_guest_facts(unit: str) -> GuestFacts:
         text = read_text(GUESTS_FILE)
         if not text or _is_foreign(text, instance):
             return facts
+
+        # Add the facts in steps, so that an error keeps those of the earlier steps.
         facts = facts._replace(can_expire=can_expire_guests())
         facts = facts._replace(guests=tuple(_describe_guests(text)), link_age_s=guest_link.measure_age_s())
         return facts._replace(interface=_describe_interface(text))
@@ -189,18 +192,20 @@ def _remove_guests(instance: Instance, text: str, unwanted: Retired) -> tuple[st
     keys = {encode_key(key) for key in unwanted.keys}
     keys |= find_keys(text, unwanted.addresses)
     new_text = remove_peers(text, keys)
+    if new_text == text:  # none of them is in the file, but they may still be on the running link
+        guest_link.disconnect(keys)
+        return ()
 
     try:
-        if new_text != text:
-            guest_link.save_file(new_text)
+        guest_link.save_file(new_text)
     except UserError as error:
         raise _make_unsaved_error(error) from None
     finally:
         guest_link.disconnect(keys)
 
+    # The guests are cut off by now, so a failure to update the firewall or to tear the link down is only a warning.
     try:
-        if new_text != text:
-            guest_link.follow_removal()
+        guest_link.follow_removal()
     except UserError as error:
         return (str(error),)
     return ()
@@ -330,16 +335,19 @@ def _check_request(request: ServeGuests, instance: Instance) -> None:
 
 def _check_guests(guests: Sequence[protocol.Guest], net: Network, retired: Retired) -> None:
     """Check that each guest has a valid name, key and address in `net`, none of which is retired or used twice."""
-    revoked = {*retired.keys, *retired.addresses}
+    retired_identifiers = {*retired.keys, *retired.addresses}
+
+    # Each guest adds its name, key and address to this set.
     taken: set[object] = {net[0], net[1], net[-1]}  # the network's address, this node's, and the broadcast address
     for guest in guests:
         identifiers = {check_guest_name(guest.name.raw), guest.public_key, guest.address}
-        if identifiers & revoked:
+        if identifiers & retired_identifiers:
             raise CommandError(f"{guest.name} has the key or address of a removed guest; update your mesh file")
 
         has_key = guest.public_key is not None and any(guest.public_key)  # all zeros isn't a key
         has_address = guest.address is not None and guest.address in net
-        if identifiers & taken or not has_key or not has_address:
+        is_duplicate = bool(identifiers & taken)
+        if is_duplicate or not has_key or not has_address:
             raise CommandError(f"{guest.name} needs a name, a key and an address in {net} of its own")
 
         if any(network.version != net.version for network in guest.reach):
@@ -355,6 +363,8 @@ def _check_expiry_support(request: ServeGuests) -> None:
 
 def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
     """Yield the request's guests as the link's file has them. `present` are the guests that it has now."""
+    # A guest that uses this node as its exit must not reach the public addresses of this node or its router. The
+    # addresses that are excepted now serve as a fallback, in case the lookup fails.
     outer_addresses: tuple[Network, ...] = ()
     if any(guest.has_exit for guest in request.guests):
         former_addresses: set[Network] = set()
@@ -394,8 +404,8 @@ def _check_adoption(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:
 def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network) -> str:
     """Return the link's new file, without its guests. Raises CommandError if its network or its port is taken.
 
-    The key in the present `text` stays, since it is on every device. An existing link also keeps its port until the
-    endpoint's port changes, because a router may be forwarding the one to the other.
+    `text` is the present file, if any. Its key stays, since every guest's device knows it. Its listening port stays
+    until the endpoint's port (`claim.port`) changes, because a router may be forwarding that to the listening port.
     """
     if not text:
         _require_free_net(net, overlay_net)
@@ -407,6 +417,7 @@ def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network)
     keeps_port = present_claim is None or present_claim == claim
     port = link.port if keeps_port else claim.port
 
+    # A dormant link is down and only keeps its key, so something else may have taken its network or its port.
     is_dormant = guest_link.is_dormant(text)
     if is_dormant or net != link.address.network:
         _require_free_net(net, overlay_net)

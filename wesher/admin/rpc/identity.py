@@ -77,7 +77,7 @@ class _Change(NamedTuple):
 
 def check_rename(unit: str, request: CheckRename) -> Losses:
     """Say what another node would lose here under a new name. Raises CommandError if the helper is down."""
-    clients = [*list_clients(), *list_tracked_clients()]  # while we are root
+    clients = [*list_clients(), *list_tracked_clients()]  # first, because a request to the agent drops root
     daemon = get_daemon(read_own_settings(unit))
     this_node = daemon.get(NodeStatus).node
     members = daemon.get(MemberList).members
@@ -150,6 +150,7 @@ def begin(unit: str, request: ChangeIdentity) -> Trying:
         else:
             change = _Change(old=Identity(old_name), new=Identity(request.name.raw))
 
+        # Connections to the cluster port are gossip, and need not survive the change.
         clients = [client for client in list_clients() if str(client.port) != settings.get_text("cluster-port")]
         baseline = Baseline.take(daemon, clients)
         record = prepare_record(file, settings, change.old, change.new)
@@ -159,7 +160,7 @@ def begin(unit: str, request: ChangeIdentity) -> Trying:
         await_owner = partial(_await_owner, file)
         _detach(file, partial(trial.run, new_text, confirm=await_owner))
 
-    address = options.address or derive(options.overlay_net, change.new.name.encode("ascii"), 0)
+    address = options.address or derive(options.overlay_net, change.new.name.encode("ascii"), attempt=0)
     return Trying(address=address)
 
 
@@ -264,17 +265,17 @@ def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
 def _await_owner(file: SettingsFile) -> str:
     """Wait for the owner to log in again, and return "" if they have, or else what has failed.
 
-    The question is an empty file, which the owner's poll deletes (see `report`).
+    This creates an empty file as a flag, which the owner's poll deletes (see `report`).
     """
-    question = _locate_question(file)
+    flag = _locate_waiting_flag(file)
     deadline = time.monotonic() + CONFIRM_TIMEOUT_S
-    write_file(question, b"", durable=False)
-    while os.path.exists(question) and time.monotonic() < deadline:
+    write_file(flag, b"", durable=False)
+    while os.path.exists(flag) and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
 
     try:
-        os.unlink(question)
-    except FileNotFoundError:
+        os.unlink(flag)
+    except FileNotFoundError:  # the poll has deleted it
         return ""
     return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
 
@@ -282,23 +283,24 @@ def _await_owner(file: SettingsFile) -> str:
 def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
     """Answer the owner's poll with this node's identity, or with Trying as long as a change is under way.
 
-    A poll that `confirms` also tells the trial that the owner can log in.
+    A poll that `confirms` also deletes the flag of `_await_owner`, which tells the trial that the owner can log in.
     """
     file = SettingsFile.of_service(unit)
     if request.confirms:
         with suppress(FileNotFoundError):
-            os.unlink(_locate_question(file))
+            os.unlink(_locate_waiting_flag(file))
 
-    # Don't take the lock during a trial: while we held it, a start of the service wouldn't undo an abandoned one.
+    # Don't take the lock during a trial. If the trial's process has died, the next start of the service must roll the
+    # trial back, and it only does so if the lock is free.
     if file.is_on_trial:
         return Trying()
     with suppress(BlockingIOError), file.locked(on_wait=None):
-        if not file.is_on_trial:
-            return _describe_settled(unit, file)
+        if not file.is_on_trial:  # one may have begun before we had the lock
+            return _describe_current_identity(unit, file)
     return Trying()
 
 
-def _describe_settled(unit: str, file: SettingsFile) -> protocol.Identity:
+def _describe_current_identity(unit: str, file: SettingsFile) -> protocol.Identity:
     """Return the identity that this node has outside a trial. The caller must hold the lock.
 
     In a mesh with an owner, this first has the agent revoke the key that the last trial has discarded, be it the old
@@ -310,7 +312,7 @@ def _describe_settled(unit: str, file: SettingsFile) -> protocol.Identity:
     public_key = None
     if settings.get_text("owner"):
         retire_loser(file)
-        # The agent isn't trusted with this, because wesher-owner revokes the other key.
+        # Read the key from disk instead of trusting the agent: wesher-owner revokes whichever key isn't reported here.
         public_key = read_public_key(settings.get_text("key-dir"), settings.get_text("interface"))
 
     failure = read_text(_locate_failure(file))
@@ -321,7 +323,7 @@ def _locate_pending_key(file: SettingsFile) -> str:
     return f"{file.lock_path}.key"
 
 
-def _locate_question(file: SettingsFile) -> str:
+def _locate_waiting_flag(file: SettingsFile) -> str:
     return f"{file.lock_path}.question"
 
 

@@ -24,8 +24,11 @@ _DEADLINES_FILE: Final = "/run/wesher.guests.probes"
 
 
 def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
-    """Add the probe to the guests' link, if this mesh has one that is up. Raises UserError if the key is a guest's or
-    wg fails, ValueError if the link's file is damaged, and OSError if the deadline can't be saved."""
+    """Add the probe, a throwaway peer, to the guests' link, and return the link's public key and the endpoint's port.
+
+    The answer has no key unless this mesh has a link that is up. Raises UserError if the probe's key is a guest's or wg
+    fails, ValueError if the link's file is damaged, and OSError if the deadline can't be saved.
+    """
     key = encode_key(request.public_key)
     with guest_link.lock_file() as text:
         claim = read_claim(text)
@@ -34,7 +37,7 @@ def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
         if key in _list_guest_keys(text) or key in guest_link.read_routed_peers():
             raise CommandError("a guest's key cannot be used to test the endpoint")
 
-        deadlines = _read_deadlines()
+        deadlines = _read_deadlines()  # of the earlier probes that have not expired
         stale_probes = _list_probes(text) - deadlines.keys()
         guest_link.disconnect(stale_probes)
 
