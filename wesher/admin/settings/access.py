@@ -36,11 +36,9 @@ def _collect_guest_addresses(settings: Settings) -> set[Address]:
 def leave_out_former_guests(
     clients: Iterable[Client], old: Settings, new: Settings, overlay_addr: Address | None
 ) -> list[Client]:
-    """Return the `clients` without those in a guest network, except for the guests that both settings admit.
+    """Return the `clients` that aren't former guests, since cutting off a guest is the point of dropping it.
 
-    Cutting off a guest is the point of dropping it. Its sockets may linger through later changes, even until its
-    network is accepted again, so the `new` guest networks count too. In those, only connections to `overlay_addr` are
-    left out: any other may come from an ordinary host, which the new network would hide.
+    A client in a guest network counts as a former guest, unless both the `old` and the `new` settings admit it.
     """
     remaining_guests = _collect_guest_addresses(old) & _collect_guest_addresses(new)
     old_nets = list_guest_nets(old)
@@ -51,6 +49,9 @@ def leave_out_former_guests(
             return False
         if covers(old_nets, client.address):
             return True
+
+        # A guest that was dropped long ago may still have sockets when its network is accepted again. But a connection
+        # to an address other than `overlay_addr` may come from an ordinary host, which the new network would hide.
         return client.local == overlay_addr and covers(new_nets, client.address)
 
     return [client for client in clients if not is_former_guest(client)]

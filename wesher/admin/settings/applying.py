@@ -133,7 +133,7 @@ def _restart_on_trial(
 
     identity_trial = _plan_identity_change(unit, file, daemon, clients, old, new)
     if identity_trial is not None:
-        if identity_trial.before.inside:
+        if identity_trial.before.inside:  # somebody is connected to the overlay address
             note("this node's overlay address may change; if your login through the mesh then hangs, open a new one")
         identity_trial.run(plan.text, other_units, mtu_to_test)
         return identity_trial.before.observation.has_tunnel
@@ -177,7 +177,9 @@ def _plan_identity_change(
     check_is_free(daemon, new_name, new.address)
 
     before = Baseline.take(daemon, clients)
-    if not NAMESAKE_FAULTS.isdisjoint(before.observation.problems):
-        former_name = new_name  # the former name stays in use by another node, so it must not be retired
+    has_namesake = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
+    if has_namesake:
+        # Another node goes on using the former name. Keep that name out of the record, or the mesh would forget it.
+        former_name = new_name
     record = prepare_record(file, old, Identity(former_name), Identity(new_name))
     return IdentityTrial(unit, file, daemon, before, record)

@@ -19,7 +19,10 @@ from wesher.common.wording.text import Name, abbreviate_list
 
 
 def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) -> str:
-    """Return why this node must keep its ports, or "". It may change a port that the other nodes don't share."""
+    """Return why the `new` options must not change this node's ports, or "".
+
+    A change is refused if other nodes use the present port too. A node whose port differs from theirs may change it.
+    """
     node = status.node
     peers = choose_witnesses(status, MAX_WITNESSES)
 
@@ -29,9 +32,11 @@ def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) ->
         if on_same_port:
             return _describe_conflict("cluster-port", cluster_port, on_same_port)
 
-    if new.wireguard_port != node.wireguard_port:  # gossip doesn't carry this one, so only a tunnel can tell
+    # Gossip doesn't tell a peer's WireGuard port, but a tunnel that works over UDP shows that the peer shares ours.
+    if new.wireguard_port != node.wireguard_port:
         over_udp = [peer for peer in peers if peer.path_reason in ("reachable", "punched")]
-        if answering := list_answering(over_udp, daemon):
+        answering = list_answering(over_udp, daemon)
+        if answering:
             return _describe_conflict("wireguard-port", node.wireguard_port, answering)
     return ""
 
@@ -51,6 +56,8 @@ def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], may_rela
     """
     other_relays = _list_live_relays(status, known)
     hidden_peers = [peer for peer in status.peers if peer.is_hidden]
+
+    # Two hidden peers need a relay to reach each other. A single one needs it if its tunnel is carried over TCP.
     is_relay_needed = len(hidden_peers) > 1 or any(peer.is_carried for peer in hidden_peers)
 
     if status.node.hidden or not is_relay_needed:

@@ -182,13 +182,19 @@ class IdentityTrial:
             status = self.daemon.get(NodeStatus)
             if before.node.approved and not status.node.approved:
                 return "this node is not approved"
-            if unserved := self._list_unserved(status.node.overlay_addr):
-                return f"nothing listens on port {unserved[0].port} of {status.node.overlay_addr}"
-            if silent := self._list_silent_witnesses(status):
-                return f"the tunnel to {abbreviate_list(silent)} does not work"
+
+            address = status.node.overlay_addr
+            locked_out_clients = self._list_unserved(address)
+            if locked_out_clients:
+                return f"nothing listens on port {locked_out_clients[0].port} of {address}"
+
+            silent_peers = self._list_silent_witnesses(status)
+            if silent_peers:
+                return f"the tunnel to {abbreviate_list(silent_peers)} does not work"
         except UserError:
             return "the agent does not answer"
 
+        # Only the clients outside the overlay address must keep their connections.
         after = observe(self.daemon, before.outside, before.observation, mtu)
         return find_regression(before.observation, after)
 
@@ -251,6 +257,9 @@ def check_is_free(daemon: Daemon, name: str, address: Address | None) -> None:
 def retire_loser(file: SettingsFile) -> None:
     """Finish the recorded change, if there is one, by retiring the identity that the node doesn't have now.
 
+    That "loser" is the old identity after a successful trial, and the new one after a rollback. Retiring it revokes its
+    key or, in a mesh without an owner, has the mesh forget its name.
+
     The caller must hold the lock, and no trial may be open. Raises OSError, or UserError if the agent can't do its part
     yet.
     """
@@ -290,13 +299,13 @@ def _forget_other_names(daemon: Daemon, names: Collection[str]) -> None:
 def retire_loser_when_possible(file: SettingsFile) -> None:
     """Keep trying `retire_loser`, and release the lock between attempts so that other commands can run.
 
-    Raises UserError when time is up. A key is then left for the next start to revoke. A mere name is given up on,
-    because it may be another node's by then.
+    Raises UserError when time is up. If a key is to be revoked, the record then stays, so that the next start tries
+    again. If only a name is to be forgotten, the record is removed, because another node may have that name by then.
     """
     deadline = time.monotonic() + RETIRE_TIMEOUT_S
     while True:
         with file.locked(on_wait=lambda: None):
-            if file.is_on_trial:  # that trial has a guard of its own
+            if file.is_on_trial:  # a new trial has begun, and its own guard process takes over
                 return
             try:
                 retire_loser(file)

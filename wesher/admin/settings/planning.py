@@ -107,9 +107,10 @@ def plan_changes(
 ) -> SettingsPlan:
     """Check `changes` and work out the new settings, without writing them.
 
-    `from_mesh_file` is all that a mesh file has for this node. The settings file marks the variables that came from
-    there, so one that the mesh file no longer has returns to its default. Raises ValueError for invalid settings, and
-    CommandError if the service wouldn't take them from `file`.
+    `from_mesh_file` has all the settings that a mesh file gives this node. The settings file marks which variables came
+    from the mesh file, so that a variable returns to its default once the mesh file drops it.
+
+    Raises ValueError for invalid settings, and CommandError if the service wouldn't take them from `file`.
     """
     service = find_service(unit)
     old_text = file.read()
@@ -127,6 +128,7 @@ def plan_changes(
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
 
+    # These variables start or stop coming from the mesh file.
     with_new_origin = set(old_marked).symmetric_difference(new_marked)
     return SettingsPlan(
         service=service,
@@ -233,8 +235,8 @@ def _read_state(settings: Settings) -> SavedState:
 def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
     """Yield warnings about what the new rules would do on the running node.
 
-    Unless forced, raise CutsConnections if they forbid an open connection whose source isn't in `cut_off`, and
-    UnknownConnections if the agent doesn't answer.
+    `cut_off` has the names and addresses whose connections the caller agrees to lose. Unless forced, raise
+    CutsConnections if the rules forbid any other open connection, and UnknownConnections if the agent doesn't answer.
     """
     served_guests = read_guests(read_text(GUESTS_FILE))
     yield from _warn_of_unnamed_guests(plan.options.allow, served_guests)
@@ -254,12 +256,14 @@ def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force:
 
     connections = _OpenConnections(plan, daemon, overlay_addr, members, served_guests)
     if not force:
-        protected = connections.describe_conflicts(ignored=cut_off)
-        if protected:
+        not_agreed = connections.describe_conflicts(ignored=cut_off)
+        if not_agreed:
             raise CutsConnections(
-                f"these rules would cut off open connections: {protected}; allow them", ", or add --force"
+                f"these rules would cut off open connections: {not_agreed}; allow them", ", or add --force"
             )
-    if forbidden := connections.describe_conflicts(ignored=()):
+
+    forbidden = connections.describe_conflicts(ignored=())
+    if forbidden:
         yield f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}"
 
 
@@ -279,7 +283,7 @@ class _OpenConnections:
         self._members = members
 
         clients = list_clients() + list_tracked_clients()
-        clients = [client for client in clients if client.address != overlay_addr]
+        clients = [client for client in clients if client.address != overlay_addr]  # not from this node itself
         self._clients = leave_out_former_guests(clients, plan.settings, plan.new_settings, overlay_addr)
         self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
 
@@ -287,9 +291,10 @@ class _OpenConnections:
         admitted: dict[Address, str] = {guest.address: guest.name for guest in plan.options.guests}
         self._guests = [guest for guest in served_guests if not guest.is_from_file or guest.address in admitted]
 
-        self._names = {member.overlay_addr: member.name.raw for member in members}
-        self._names.update((guest.address, guest.name) for guest in self._guests)
-        self._names.update(admitted.items())
+        self._names_by_address = {member.overlay_addr: member.name.raw for member in members}
+        for guest in self._guests:
+            self._names_by_address[guest.address] = guest.name
+        self._names_by_address.update(admitted.items())
 
     def describe_conflicts(self, ignored: Collection[str]) -> str:
         """List the connections that the new rules forbid, except those whose source is `ignored`, by name or address.
@@ -304,7 +309,7 @@ class _OpenConnections:
 
     def _is_from(self, client: Client, sources: Collection[str]) -> bool:
         # The address always counts, because the agent could give it a new name every time.
-        return self._names.get(client.address) in sources or str(client.address) in sources
+        return self._names_by_address.get(client.address) in sources or str(client.address) in sources
 
 
 def _select_mesh_clients(

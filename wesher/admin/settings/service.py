@@ -128,11 +128,12 @@ def settle_trial(unit: str, report: Callable[[str], None]) -> None:
 
 
 def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
-    """Undo an abandoned trial from within the start of `unit`, and have a guard finish any change of identity.
+    """Roll back a trial whose process has died, from within the start of `unit`.
 
     The unit needs no restart, because systemd rereads the settings file for each step of the start.
     """
-    with suppress(BlockingIOError, CommandError):  # the trial is still running, or this is the administrator's own unit
+    # BlockingIOError: the trial is still running, and holds the lock. CommandError: the administrator wrote this unit.
+    with suppress(BlockingIOError, CommandError):
         file = SettingsFile.of_service(unit)
         if file.is_on_trial:
             with file.locked(on_wait=None):
@@ -141,8 +142,10 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
                     _rerun_earlier_units(unit)
                     file.end_trial()
 
+        # A record means that a change of name or address has yet to retire an identity. That takes a running agent, so
+        # it is left to a guard process.
         if not file.is_on_trial and IdentityRecord.load(file) is not None:
-            start_guard(unit.removesuffix(".service"))  # retiring an identity takes a running agent
+            start_guard(unit.removesuffix(".service"))
 
 
 def _rerun_earlier_units(unit: str) -> None:

@@ -74,8 +74,11 @@ class Trial:
     guest_nets: Sequence[Network] = ()
 
     def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0) -> None:
-        """Make `text` the settings, or go back and raise CommandError. `other_units` must start too, and tunnels
-        must carry packets of `mtu` bytes. After any other exception, the guard goes back."""
+        """Restart with `text` as the settings. If that breaks anything, roll back and raise CommandError.
+
+        `other_units` must start too, and tunnels must carry packets of `mtu` bytes. After any other exception, the
+        guard (a separate process, see `start_guard`) rolls back.
+        """
         start_guard(self.unit)
         ignore_signals()
         self.file.begin_trial(text)
@@ -103,22 +106,23 @@ class Trial:
         faults take longer to clear, and extend the wait."""
         began = time.monotonic()
         wait_s = WAIT_S
-        has_passed = False
+        has_passed_once = False
         while True:
             observation = observe(self.daemon, self.clients, self.before, mtu, self.guest_nets)
             fault = find_regression(self.before, observation)
             if not fault:
                 fault = find_lost_tunnels(self.daemon, self.witnesses)
-                if fault:
+                if fault:  # a tunnel may have to try several paths
                     wait_s = max(wait_s, REROUTING_WAIT_S)
-            if not fault and has_passed:
+            if not fault and has_passed_once:
                 return ""
 
+            # If all that is wrong is that other nodes still know this one at its old address, give them more time.
             new_faults = list_new_faults(self.before, observation)
             if new_faults and NAMESAKE_FAULTS.issuperset(new_faults):
                 wait_s = NAMESAKE_WAIT_S
             if fault and time.monotonic() > began + wait_s:
                 return fault
 
-            has_passed = not fault
-            time.sleep(SETTLE_S if has_passed else _RETRY_INTERVAL_S)
+            has_passed_once = not fault
+            time.sleep(SETTLE_S if has_passed_once else _RETRY_INTERVAL_S)

@@ -76,7 +76,8 @@ def find_regression(before: Observation, after: Observation) -> str:
             has_moved = after.gossip_addr != before.gossip_addr
             return f"no other node reaches this one at {after.gossip_addr}" if has_moved else "no other node answers"
 
-    # A laptop that has fallen asleep leaves its connections behind, either stranded or without any route.
+    # Only clients that had a route, and a working tunnel if they need one, can be cut off by the change. The others
+    # are leftovers, such as the connections of a laptop that has fallen asleep.
     connected = [client for client in before.routes if client not in before.stranded]
     for client in connected:
         if _is_cut_off(client, before, after):
@@ -105,16 +106,16 @@ def observe(
     mtu: int = 0,
     guest_nets: Sequence[Network] = (),
 ) -> Observation:
-    """Test the node, which takes some seconds if a tunnel is silent.
+    """Test the node's tunnels and its routes to `clients`, which takes some seconds if a tunnel is silent.
 
-    With `mtu`, a tunnel only counts as working if it carries packets of that size. If the node has moved since
-    `before`, a tunnel only counts if its peer has followed. Problems of the `guest_nets` are left out, because guests
-    must come and go even while their node is away.
+    With `mtu`, a tunnel only counts as working if it carries packets of that size. If the node's gossip address has
+    changed since `before`, a tunnel only counts if its peer can connect to the new address. Problems of the
+    `guest_nets` are left out, because adding or removing a guest must work even while the guests' node is down.
     """
     routes = _find_routes(clients)
     try:
         status = daemon.get(NodeStatus)
-        carriers = _find_carriers(status, routes)
+        carriers = _find_carriers(status, routes)  # for each client in the mesh, the peers that it may come through
         has_moved = before is not None and before.gossip_addr != status.node.gossip_addr
         working = _find_working_tunnels(daemon, _choose_peers_to_test(status, carriers), mtu, has_moved=has_moved)
     except UserError:
