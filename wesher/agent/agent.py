@@ -118,7 +118,7 @@ class Agent:
             if await self._wait_until_admissible():
                 await self._start_gossip()
                 has_left = await self._run_tasks_then_stop_gossip()
-            else:
+            else:  # stopped before gossip began, so there is no leave to announce
                 has_left = await self._should_leave()
 
             await self.core.local_node.save()
@@ -155,8 +155,9 @@ class Agent:
         await core.save_new_identity()
         await self.subnets.probe.check_all()  # so that the first message already advertises the subnets
 
-        # Members ping a hidden node through its tunnels, but one that has lost its state doesn't know yet that it is
-        # hidden. If it answered, they would see its underlay address and take it for another node with the same name.
+        # Until NAT detection is done, drop the datagrams that arrive at the overlay address. Members ping a hidden node
+        # there, but a node that has lost its state doesn't know yet that it is hidden. If it answered, they would see
+        # its underlay address and take it for another node with the same name.
         core.gossip.ignored_ip = core.local_node.session.address
         await core.gossip.start()
         log.debug("%s is %s", ascii(core.node.identity.name), core.local_node.session.address)
@@ -265,9 +266,9 @@ class Agent:
             await asyncio.sleep(self._config.watchdog_interval / 4)
 
     async def _wait_for_first_tunnel(self) -> None:
-        """Wait up to JOIN_TIMEOUT_S until a live member has a tunnel and a name, which later units rely on.
+        """Wait up to JOIN_TIMEOUT_S until a live member has a tunnel and a name, which later systemd units rely on.
 
-        There is no point if this node knows of no other, or if a contact has just confirmed that it isn't approved.
+        Don't wait if this node knows of no other, or once a contact has turned it away for lack of approval.
         """
         if not self._config.join and not self.core.known_nodes.nodes:
             return
@@ -276,9 +277,11 @@ class Agent:
         while monotonic() < deadline:
             if any(member.name in self.tunnels.peer_sync.active_peers for member in self.core.node.get_live_others()):
                 return
-            ownership = self.core.local_node.ownership
-            if self.discovery.is_turned_away and not ownership.signed_addresses and not ownership.admits_unsigned:
-                return
+            if self.discovery.is_turned_away:
+                ownership = self.core.local_node.ownership
+                needs_approval = not ownership.signed_addresses and not ownership.admits_unsigned
+                if needs_approval:
+                    return
             await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
 
     async def _handle_notices(self) -> None:
@@ -302,7 +305,8 @@ class Agent:
     # --- what spans several parts
 
     def _on_event(self, event: Event) -> None:
-        """Pass a gossip event to every part, and after a push/pull record changed problems in the history."""
+        """Pass a gossip event to every part. After a successful push/pull, note in the history which problems have
+        changed."""
         parts = (
             self.member_log,
             self.core,
@@ -335,12 +339,15 @@ class Agent:
 
     def list_problems(self) -> list[str]:
         """Return the encoded faults that `wesher status` lists as problems, in the order in which it shows them."""
-        if self.original.problem:
+        if self.original.problem:  # this node stays out of the mesh, because another may be using its key
             return [self.original.problem]
 
         monitor = self.monitor
         tunnels = self.tunnels
         owner_problems = self.keys.statements.problems
+        has_unanswered_handshakes = bool(tunnels.recovery.unanswered.keys)
+
+        # Any of these would explain why a contact refuses this node.
         is_refusal_explained = bool(monitor.name_problem or monitor.clock_skew_problem or owner_problems)
 
         # A part that has no problem reports an empty string.
@@ -349,7 +356,7 @@ class Agent:
             monitor.name_problem,
             tunnels.conflicts.problem,
             self.addresses.advertiser.problem,
-            monitor.clock_lag_problem if tunnels.recovery.unanswered.keys else "",
+            monitor.clock_lag_problem if has_unanswered_handshakes else "",
             *monitor.list_reachability_problems(),
             monitor.clock_skew_problem,
             self.keys.rotation.problem,

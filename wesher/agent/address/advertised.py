@@ -36,6 +36,9 @@ MIN_CHECK_INTERVAL_S: Final = 1.0
 
 ALTERNATE_CHECK_INTERVAL_S: Final = 10.0
 
+MIN_CONFIRMATIONS: Final = 2
+"""How many checks in a row must find the same better address before this node switches to it."""
+
 MAX_CONFIRMATIONS: Final = 6
 """The most checks in a row that it can take to give up an address at which members still reach this node."""
 
@@ -110,12 +113,14 @@ class AddressAdvertiser:
 
         self._replacement: Address | None = None  # the better address that the last check has found
         self._confirmations = 0  # how many checks in a row have had that result
-        self._patience = rng.randint(2, MAX_CONFIRMATIONS)  # how many it takes to give up an address that works
+        self._confirmations_needed_if_reached = rng.randint(MIN_CONFIRMATIONS, MAX_CONFIRMATIONS)
+
+        # For `_discover_on_link`.
         self._backoff = Backoff(rng, MAX_DELAY_AFTER_LEAVE_S)
         self._discover_at = monotonic()
 
-        # An address set by --advertise-addr may belong to a router.
-        self._is_own_address = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
+        # An address set by --advertise-addr may belong to a router, and then it is no fault that the host lacks it.
+        self._should_have_address = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
         self._update_alternate()
 
     async def run(self) -> None:
@@ -141,13 +146,13 @@ class AddressAdvertiser:
         of checks is random, or every node on a renumbered network would move in the same second.
         """
         current = describe_address(self._node.identity)
-        is_held = is_of_this_host(current.ip)
-        is_reached = is_held and current.is_reached
+        is_on_host = is_of_this_host(current.ip)
+        is_reached = is_on_host and current.is_reached
         replacement = None
-        if self._should_compare_addresses(current.ip, is_held=is_held, is_reached=is_reached):
+        if self._should_compare_addresses(current.ip, is_on_host=is_on_host, is_reached=is_reached):
             replacement = self._find_replacement(current)
 
-        is_lost = self._is_own_address and not is_held and replacement is None
+        is_lost = self._should_have_address and not is_on_host and replacement is None
         self.problem = Fault.ADDRESS_LOST.encode(current.ip) if is_lost else ""
 
         if replacement == self._replacement:
@@ -156,21 +161,21 @@ class AddressAdvertiser:
             self._confirmations = 1
         self._replacement = replacement
 
-        needed_confirmations = self._patience if is_reached else 2
+        needed_confirmations = self._confirmations_needed_if_reached if is_reached else MIN_CONFIRMATIONS
         if replacement is not None and self._confirmations >= needed_confirmations:
             self._confirmations = 0
-            self._switch_to(replacement, is_held=is_held)
+            self._switch_to(replacement, is_on_host=is_on_host)
 
-    def _should_compare_addresses(self, advertised: Address, *, is_held: bool, is_reached: bool) -> bool:
+    def _should_compare_addresses(self, advertised: Address, *, is_on_host: bool, is_reached: bool) -> bool:
         """Return whether this check should look for a better address than `advertised`.
 
-        `is_held` says that the host still has that address, and `is_reached` that members also reach it there.
+        `is_on_host` says that the host still has that address, and `is_reached` that members also reach it there.
         """
         if not self._config.is_advertised_addr_automatic:
             return False
         if is_reached and advertised.version == 4 and not advertised.is_link_local:
             return False  # a reachable IPv4 address is kept
-        if not is_held or self._replacement is not None:
+        if not is_on_host or self._replacement is not None:
             return True
         return self._confirmations % 3 == 0  # while nothing changes, only every third check compares all addresses
 
@@ -219,9 +224,11 @@ class AddressAdvertiser:
         indexes = (entry.index for entry in self._interfaces.read() if entry.address == address)
         self._gossip.link_index = next(indexes, 0)
 
-    def _switch_to(self, address: Address, *, is_held: bool) -> None:
-        """Advertise `address`, as the local one if this node is behind NAT, and log why. `is_held` says whether the
-        host still has the old address. Raise AddressGone if gossip is bound to the old one."""
+    def _switch_to(self, address: Address, *, is_on_host: bool) -> None:
+        """Advertise `address`, as the local one if this node is behind NAT, and log why.
+
+        `is_on_host` says whether the host still has the old address. Raise AddressGone if gossip is bound to that one.
+        """
         identity = self._node.identity
         before = identity.own_ip
         if self._config.bind_iface:
@@ -230,7 +237,7 @@ class AddressAdvertiser:
                 "and will use the new address when it restarts"
             )
 
-        if not is_held:
+        if not is_on_host:
             log.warning("this host has lost address %s; now advertising %s", before, address)
         elif identity.is_reached:
             log.warning("address %s is expiring, or some nodes cannot use it; now advertising %s", before, address)

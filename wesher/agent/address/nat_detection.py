@@ -79,7 +79,7 @@ class NatDetector:
     def __post_init__(self) -> None:
         self._findings = Findings()
         self._asked: set[Address] = set()  # the addresses of live members that have already been asked
-        self._new: Address | None = None  # an address to ask first
+        self._urgent_ip: Address | None = None  # an address to ask first
         self._asked_at = -inf
         self._has_asked_unsigned = False  # the last query went out while this node had no certificate
         self._is_wanted = False  # whether `ask_soon` has requested a query
@@ -94,12 +94,12 @@ class NatDetector:
             self._local_node.change_address(last.address, local_ip=last.local_ip, is_hidden=last.is_hidden)
 
     async def ask_before_join(self) -> None:
-        """Detect NAT by asking the contacts and some remembered members, unless that is settled.
+        """Detect NAT by asking the contacts and some remembered members, unless there is no need.
 
-        If only Go members respond, ask the members that they know, because Go nodes may refuse a later change of
-        address for a minute.
+        Go members can't answer, but refer to the members that they know. If no other answer comes, ask those before
+        joining, because Go nodes may refuse a later change of address for a minute.
         """
-        if self._config.is_address_fixed or self._is_settled:
+        if self._config.is_address_fixed or self._can_join_without_asking:
             return
 
         contacts = await self._resolve_contacts()
@@ -109,13 +109,14 @@ class NatDetector:
             return
         referrals = await self._ask_and_advertise(addresses[:MAX_ASKED])
 
-        if referrals and self._findings.witness is None:
+        has_answer = self._findings.witness is not None
+        if referrals and not has_answer:
             self._rng.shuffle(referrals)
             farthest_first = sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)
             await self._ask_and_advertise(farthest_first[:MAX_ASKED])
 
     @property
-    def _is_settled(self) -> bool:
+    def _can_join_without_asking(self) -> bool:
         """Whether there is no need to ask before a join: a member has answered, or this node is hidden.
 
         A node that has just been approved asks again, because a cloud server learns its own public address only from a
@@ -158,7 +159,7 @@ class NatDetector:
         for ip in self._list_askable_addresses(member):
             if self._outranks_witness(ip):
                 if ip not in self._asked:
-                    self._new = ip
+                    self._urgent_ip = ip
                 self.ask_soon()
 
     def on_push_pull_answered(self, ip: Address) -> None:
@@ -167,7 +168,7 @@ class NatDetector:
         if is_private(ip) or self._is_advertised_by_member(ip):
             return
         if ip in self._drop_revoked([ip]):
-            self._new = ip
+            self._urgent_ip = ip
             self.ask_soon()
 
     def ask_soon(self) -> None:
@@ -183,24 +184,24 @@ class NatDetector:
     def _get_next_query_time(self) -> float:
         """Return the monotonic time of the next query, or infinity."""
         if self._is_wanted:
-            interval_s = MIN_INTERVAL_S if self._new is None else MIN_INTERVAL_FOR_NEWS_S
+            interval_s = MIN_INTERVAL_S if self._urgent_ip is None else MIN_INTERVAL_FOR_NEWS_S
             return self._asked_at + interval_s
         if self._node.identity.is_hidden:
             return self._asked_at + HIDDEN_INTERVAL_S
         return inf
 
     async def _take_addresses_to_ask(self) -> list[Address]:
-        """Return the addresses of the few best members to ask. If a new address is waiting to be asked (`_new`), it
-        comes first, and is cleared."""
+        """Return the few best addresses to ask. `_urgent_ip` comes first if it is set, and is then cleared."""
         candidates = await self._rank_candidates()
 
         addresses = candidates
-        if self._new is not None:
-            addresses = [self._new, *candidates]
-            self._new = None
+        if self._urgent_ip is not None:
+            addresses = [self._urgent_ip, *candidates]
+            self._urgent_ip = None
         chosen = list(dict.fromkeys(addresses))[:MAX_ASKED]
 
-        # Only IPv4 is translated, so a node that advertises IPv6 needs an answer to learn its other public address.
+        # A node that advertises IPv6 also asks over IPv4. NAT may translate its IPv4 address, and only a member that is
+        # asked over IPv4 can tell it the public one.
         if self._node.identity.own_ip.version == 6:
             best_ipv4 = next((ip for ip in candidates if ip.version == 4), None)
             if best_ipv4 is not None and best_ipv4 not in chosen:
@@ -208,10 +209,11 @@ class NatDetector:
         return chosen
 
     async def _rank_candidates(self) -> list[Address]:
-        """Return all addresses that could be asked, best first, and drop those of no live member from `_asked`.
+        """Return all addresses that could be asked, best first, and remove outdated ones from `_asked`.
 
-        Equals are in random order, so that this node doesn't keep asking a member that lies. One public contact from
-        --join is included: if somebody has lied to that member about its address, the request tells it the right one.
+        Addresses of equal rank are in random order, so that this node doesn't keep asking a member that lies. One
+        public contact from --join is included: if somebody has lied to that contact about its own address, our request
+        tells it the right one.
         """
         candidates = []
         for member in self._node.get_live_others():
@@ -233,13 +235,15 @@ class NatDetector:
     async def _ask_and_advertise(self, members: Sequence[Address]) -> list[Address]:
         """Ask `members` how they reach this node, and advertise accordingly.
 
-        Go members reply with their member list instead. Return the referrals, which are the addresses in such lists
-        that could answer.
+        Go members reply with their member list instead. Return the referrals: the addresses of those members in such
+        lists that can be asked in turn.
         """
         self._asked_at = monotonic()
         if not members:
             return []
-        self._asked.update(ip for ip in members if self._is_advertised_by_member(ip))  # a contact may not be up yet
+
+        # Only a live member's address counts as asked. A mere contact may not be up yet, and must be asked again.
+        self._asked.update(ip for ip in members if self._is_advertised_by_member(ip))
         self._has_asked_unsigned = not self._local_node.ownership.chain
 
         answers, referrals = await self._collect_answers(members)
@@ -276,9 +280,9 @@ class NatDetector:
                     continue
                 answers.append(answer)
                 if is_final(answer, farthest, identity.own_ip, is_of_this_host):
-                    break
+                    break  # a successful callback that no other answer can beat
                 if outranks_all(answer, pending, identity.own_ip):
-                    break
+                    break  # all pending members are nearer, so their answers would count less
         finally:
             for task in tasks:
                 task.cancel()

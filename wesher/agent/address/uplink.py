@@ -91,7 +91,10 @@ class UplinkMonitor:
         return not (is_pending or is_settling or self._node.health_score > 0)
 
     def _check(self) -> None:
-        """Compare the default routes with those of the last check, and report any hint once there is such a route."""
+        """Look for a hint that the host has reconnected or moved, by comparing the default routes with the last ones.
+
+        While there is no default route, the hint is only noted, for a later check to report.
+        """
         now = uptime()
         sources = find_default_route_sources()
         self._checked_at = now
@@ -100,7 +103,8 @@ class UplinkMonitor:
             return
 
         has_lost_address = any(source not in sources and not is_of_this_host(source) for source in self._sources)
-        if has_lost_address or now >= self._online_at + MIN_ABSENCE_S:
+        was_offline_or_asleep = now >= self._online_at + MIN_ABSENCE_S
+        if has_lost_address or was_offline_or_asleep:
             self._was_away = True
         if self._was_away or sources != self._sources:
             self._has_hint = True

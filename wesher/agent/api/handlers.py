@@ -173,8 +173,8 @@ class ControlApi:
     async def get_invitation(self) -> dict[str, Any]:
         """Return the answer to `wesher invite`: the cluster key, the mesh-wide settings, and some nodes to join.
 
-        Only nodes with a tunnel are offered. Their names are known to be valid, and `wesher join` rejects a token
-        otherwise.
+        Only nodes with a tunnel are offered, because their names are known to be valid. `wesher join` rejects a token
+        that contains an invalid name.
         """
         pinned = self._local_node.session.pinned
         identity = self._node.identity
@@ -273,7 +273,7 @@ class ControlApi:
     async def get_metrics_targets(self, port: int) -> list[dict[str, Any]]:
         """Return this node and its peers as Prometheus targets (http_sd_configs), all at this node's metrics `port`.
 
-        Go nodes are omitted, since they have no metrics.
+        Go nodes, whose metadata lacks an address claim, are omitted, since they have no metrics.
         """
         peers = self._tunnels.peer_sync.active_peers
         addresses = {}
@@ -290,8 +290,8 @@ class ControlApi:
     async def forget_member(self, arguments: Mapping[str, Any]) -> dict[str, str]:
         """Handle `wesher forget NAME`: have the whole mesh forget a member, and return once this node has.
 
-        Raise CommandRefused if the member is alive or unknown, or if this node's clock is not set. A name that this
-        node has had itself is unknown here, so for that, the caller sets `is_former_name`.
+        Raise CommandRefused if the member is alive or unknown, or if this node's clock is not set. This node's own
+        former name would count as unknown, so to forget that, the caller sets `is_former_name`.
         """
         name = arguments.get("name")
         if not isinstance(name, str):
@@ -326,13 +326,13 @@ class ControlApi:
 def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple[str, Address]]:
     """Return the names and addresses for a token: this node first, then public `members`, then private ones.
 
-    Hidden nodes make no contacts, because a new node has no tunnel to them yet; only a hidden node that knows no other
-    offers its local address. Behind a cloud's NAT, this node also lists its private address for new nodes in the same
-    cloud, and its alternate address for those that have only the other IP version. Transient members are
-    left out, because the token would outlive them.
+    Hidden members are left out, because a new node has no tunnel to them yet. So are transient members, because the
+    token would outlive them. If this node is hidden itself, it is only listed when there is no other contact.
     """
     member_contacts = _list_member_contacts(members)
     if not identity.is_hidden:
+        # Behind a cloud's NAT, `own_ip` is the private address, for new nodes in the same cloud. `alternate_ip` is for
+        # those that have only the other IP version.
         own_addresses = dict.fromkeys((identity.endpoint.ip, identity.own_ip, identity.alternate_ip))
         own_contacts = [(identity.name, ip) for ip in own_addresses if ip is not None]
         return (own_contacts + member_contacts)[:MAX_CONTACTS]
