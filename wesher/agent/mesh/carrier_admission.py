@@ -83,9 +83,13 @@ class HandshakeLimit:
         self._empty_at: dict[object, float] = {}  # leaky buckets, each as the time at which it has drained
 
     def admit(self, packet: bytes, carrier: Candidate, now: float) -> bool:
-        """Return whether to pass `packet` on, and if so count it. A sender is a confirmed carrier's peer, or else a
-        network."""
-        if packet[0] not in _HANDSHAKE_TYPES or packet.endswith(_NO_MAC2):
+        """Return whether to pass `packet` on, and if so count it against its sender's rate limit.
+
+        The sender is the carrier's peer if WireGuard has confirmed that, and otherwise the network that the carrier
+        comes from. All unconfirmed carriers also share one limit.
+        """
+        is_handshake_with_cookie = packet[0] in _HANDSHAKE_TYPES and not packet.endswith(_NO_MAC2)
+        if not is_handshake_with_cookie:
             return True
 
         interval_by_bucket: dict[object, float]
@@ -94,11 +98,14 @@ class HandshakeLimit:
         else:
             interval_by_bucket = {_get_network(carrier): SENDER_INTERVAL_S, _ALL_UNCONFIRMED: UNCONFIRMED_INTERVAL_S}
 
-        # The handshake must fit into each of its buckets before it is added to any.
+        # Each limit is a leaky bucket that holds HANDSHAKE_BURST handshakes, and drains one per interval. The handshake
+        # must fit into each of its buckets before it is added to any.
         new_empty_at = {}
         for bucket, interval_s in interval_by_bucket.items():
-            new_empty_at[bucket] = max(now, self._empty_at.get(bucket, now)) + interval_s
-            if new_empty_at[bucket] > now + HANDSHAKE_BURST * interval_s:
+            empty_at = max(now, self._empty_at.get(bucket, now))
+            new_empty_at[bucket] = empty_at + interval_s
+            capacity_s = HANDSHAKE_BURST * interval_s
+            if new_empty_at[bucket] > now + capacity_s:
                 return False
 
         self._empty_at = {bucket: empty_at for bucket, empty_at in self._empty_at.items() if empty_at > now}

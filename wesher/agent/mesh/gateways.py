@@ -100,11 +100,14 @@ class GatewayLiveness:
         self._was_connected = True
 
     def update(self, alive: Mapping[str, bool | None], now: float, *, is_connected: bool = True) -> Mapping[str, bool]:
-        """Record gossip's current opinion, and return whether each gateway counts as alive.
+        """Record gossip's current opinion of each gateway, and return which ones count as alive, by name.
 
-        `alive` is what gossip says now. None means that gossip doesn't know the member, which changes nothing; after a
-        restart of the agent, such a gateway counts as alive. `is_connected`: this node has recently heard from another
-        member."""
+        A change of opinion counts once it has lasted SUSPICION_DELAY_S while this node `is_connected`, which means that
+        it has recently heard from another member.
+
+        `alive` has None for a gateway that gossip doesn't know. The last opinion then stands. If there is none, as
+        after a restart of the agent, the gateway counts as alive.
+        """
         has_stayed_connected = is_connected and self._was_connected
         self._was_connected = is_connected
 
@@ -112,13 +115,13 @@ class GatewayLiveness:
         for name, is_alive in alive.items():
             opinion = self._opinions.get(name)
             if opinion is None:
-                opinion = _Opinion(now, is_alive=is_alive is not False)
+                opinion = _Opinion(now, is_alive=is_alive is None or is_alive)
             opinions[name] = opinion
 
             if is_alive is not None and is_alive is not opinion.is_alive_in_gossip:
                 opinion.is_alive_in_gossip = is_alive
                 opinion.since = now
-            if not has_stayed_connected:
+            if not has_stayed_connected:  # time without a connection doesn't count towards the delay
                 opinion.since = now
             if now >= opinion.since + SUSPICION_DELAY_S:
                 opinion.counts_as_alive = opinion.is_alive_in_gossip
@@ -143,21 +146,25 @@ class SubnetHealth:
     def __init__(self, answers_until_good: int = ANSWERS_UNTIL_GOOD) -> None:
         self.is_silent = False
         self._answers_until_good = answers_until_good
-        self._count: int | None = None  # the results in a row that contradict `is_silent`; None before the first one
+        self._contradictions: int | None = None  # results in a row that contradict `is_silent`; None at first
 
     def on_result(self, *, is_answered: bool) -> bool:
         """Record the result of a probe, and return whether `is_silent` changed. The first result counts at once."""
-        if self._count is None:
-            self._count = 0
+        if self._contradictions is None:
+            self._contradictions = 0
             self.is_silent = not is_answered
-            return self.is_silent
+            return self.is_silent  # it was False until now
 
-        contradicts_state = is_answered is self.is_silent
-        self._count = self._count + 1 if contradicts_state else 0
+        is_answer_expected = not self.is_silent
+        if is_answered == is_answer_expected:
+            self._contradictions = 0
+        else:
+            self._contradictions += 1
+
         needed_count = self._answers_until_good if self.is_silent else FAILURES_UNTIL_SILENT
-        if self._count < needed_count:
+        if self._contradictions < needed_count:
             return False
 
         self.is_silent = not self.is_silent
-        self._count = 0
+        self._contradictions = 0
         return True

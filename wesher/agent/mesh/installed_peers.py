@@ -92,7 +92,7 @@ class InstalledPeers:
         """Return whether the requests for `wanted` depend on the endpoints that WireGuard has now."""
         if self._unconfirmed or self._in_doubt or self.list_unwanted(wanted):
             return True
-        return any(map(self._has_moved, wanted))
+        return any(map(self._moves_to_direct_address, wanted))
 
     def review_endpoints(self, wanted: Sequence[Peer], statuses: Statuses) -> None:
         """Count a peer among the changed if WireGuard has no endpoint for it, or uses a relay that is about to go."""
@@ -120,7 +120,7 @@ class InstalledPeers:
     def _should_keep_endpoint(self, peer: Peer, statuses: Statuses) -> bool:
         """Return whether setting `peer` should leave the endpoint that WireGuard has for it alone."""
         key = peer.public_key
-        if self._has_moved(peer):
+        if self._moves_to_direct_address(peer):
             # If WireGuard uses the new address already, only it knows which port the peer's router has chosen.
             return key in statuses and statuses[key].endpoint == peer.endpoint
         if key in self._without_endpoint:
@@ -138,9 +138,9 @@ class InstalledPeers:
         if former_peer is not None:
             if (former_peer.endpoint, former_peer.port) != (peer.endpoint, peer.port):
                 self._former_endpoints.pop(key, None)
-                # Only a move to a direct address rules out the former endpoint. Behind a relay or a NAT, WireGuard may
-                # roam to any path that works.
-                if self._has_moved(peer):
+                # `audit` repairs a peer that roams back to the endpoint recorded here. A peer that moves behind a relay
+                # or a NAT gets no such record, because WireGuard may then roam to any path that works.
+                if self._moves_to_direct_address(peer):
                     self._former_endpoints[key] = former_peer.endpoint
             if former_peer.overlay_addr != peer.overlay_addr:
                 self._lost_addresses.add(former_peer.overlay_addr)
@@ -170,8 +170,11 @@ class InstalledPeers:
         return bool(dropped)
 
     def audit(self, statuses: Statuses) -> Audit:
-        """Compare WireGuard's peers with ours, and return the differences. The caller drops the foreign peers, and
-        `list_changed` returns the others from now on."""
+        """Compare WireGuard's peers with ours, and return the differences.
+
+        It is up to the caller to drop the foreign peers. The peers that need a repair are marked as in doubt, so that
+        `list_changed` returns them until they have been set again.
+        """
         key_by_address = {peer.overlay_addr: key for key, peer in self.active.items()}
         audit = Audit(
             foreign=statuses.keys() - self.active.keys() - self._unconfirmed,
@@ -185,13 +188,17 @@ class InstalledPeers:
 
         self._in_doubt |= audit.damaged | audit.astray | audit.looping
         self._without_endpoint |= audit.astray
-        # Only removing a peer makes WireGuard forget its endpoint, and discards the keys of the circling packets.
+        # A looping peer's endpoint leads back into its own tunnel. It takes a reset, which removes the peer, to make
+        # WireGuard forget that endpoint and discard the session keys of the packets that are caught in the loop.
         self._to_reset |= audit.looping
         return audit
 
     def _audit_active_peers(self, statuses: Statuses, lost_addresses: set[Address], audit: Audit) -> None:
-        """Add the damaged and the astray peers to `audit`, and mark those with surplus allowed IPs for a reset.
-        `lost_addresses` are the overlay addresses that no peer has any more."""
+        """Record in `audit` which active peers are damaged (missing or changed) or astray (without a usable endpoint).
+
+        Peers with surplus allowed IPs are also marked for a reset. `lost_addresses` are the overlay addresses that no
+        peer has any more, so an endpoint among them is a relay that has gone.
+        """
         for key, peer in self.active.items():
             status = statuses.get(key)
             allowed_ips = self._list_allowed_ips(peer)
@@ -206,7 +213,7 @@ class InstalledPeers:
             if _is_stranded(peer, status, dead_endpoints):
                 audit.astray.add(key)
 
-    def _has_moved(self, peer: Peer) -> bool:
+    def _moves_to_direct_address(self, peer: Peer) -> bool:
         """Return whether the peer is to be reached directly, at another address than the one it was last given."""
         active_peer = self.active.get(peer.public_key)
         if active_peer is None or peer.port:

@@ -107,6 +107,7 @@ class KnownNodes:
 
         has_first_answer = self._record_members(to_record, answered or {}, now)
         if has_first_answer or changed is None:
+            # Move the nodes that have never answered to the end, since the order decides who is tried first.
             answered_first = sorted(self._nodes.values(), key=lambda node: not node.has_answered)
             self._nodes = {node.name: node for node in answered_first}
 
@@ -179,8 +180,11 @@ class KnownNodes:
         return has_first_answer
 
     def _make_room(self, meta: bytes, *, has_answered: bool) -> bool:
-        """Make room for a new member if possible, and return whether it fits. In a full list, a permanent member
-        displaces a transient one, and among equals, one that `has_answered` displaces one that never has."""
+        """Return whether a new member with this `meta` fits. If the list is full, try to drop an entry for it.
+
+        A permanent member displaces a transient (token-admitted) one. Between two of the same kind, one that
+        `has_answered` a ping displaces one that never has.
+        """
         if len(self._nodes) < self._max_nodes:
             return True
 
@@ -188,9 +192,9 @@ class KnownNodes:
         if is_newcomer_transient and not has_answered:  # whoever holds a token can announce any number of these
             return False
 
-        newcomer_rank = is_newcomer_transient, not has_answered
+        newcomer_dispensability = is_newcomer_transient, not has_answered  # as in `_rank_dispensability`
         most_dispensable = max(reversed(self._nodes.values()), key=_rank_dispensability)  # the last among equals
-        if _rank_dispensability(most_dispensable) <= newcomer_rank:
+        if _rank_dispensability(most_dispensable) <= newcomer_dispensability:
             return False
         del self._nodes[most_dispensable.name]
         return True
@@ -240,12 +244,13 @@ def _update_saved_node(known: SavedNode, member: Member, now: int, answered_key:
     """Return the `known` entry, updated with gossip's view of `member`. `answered_key` is the cluster key of its last
     answer to a ping, if any."""
     last_alive_at = known.last_alive_at
-    if member.is_live or known.last_state is LastState.ALIVE:  # one that was alive at the last call was so until now
+    was_alive = known.last_state is LastState.ALIVE
+    if member.is_live or was_alive:  # a member that has only just gone counts as alive until now
         last_alive_at = now
 
     last_state = _LAST_STATES[member.state]
-    if member.state is NodeState.DEAD and known.last_state is LastState.LEFT:  # see `record_leave`
-        last_state = LastState.LEFT
+    if member.state is NodeState.DEAD and known.last_state is LastState.LEFT:
+        last_state = LastState.LEFT  # gossip has missed the leave, but other members have reported it (`record_leave`)
 
     # `wesher join` saves a contact without metadata, at the address at which it has answered.
     proven_addr = known.proven_addr

@@ -91,7 +91,8 @@ def recall_advertisement(saved: SavedLocalNode, own_ip: Address, overlay_addr: A
 
 
 def judge_answers(identity: Identity, findings: Findings, answers: Sequence[AddressAnswer], facts: Facts) -> Decision:
-    """Decide what follows from the conclusive answers to one query, by the table in this module's docstring."""
+    """Decide what to advertise, given the `answers` of the members that were asked to call this node back. Only
+    conclusive answers may be passed. The rules are in this module's docstring."""
     own_ip = identity.own_ip
     same_version = [answer for answer in answers if answer.asked.version == own_ip.version]
     other_version = [answer for answer in answers if answer.asked.version != own_ip.version]
@@ -104,10 +105,12 @@ def judge_answers(identity: Identity, findings: Findings, answers: Sequence[Addr
     if not other_version:
         return Decision(findings)
 
-    # Answers over the other IP version only hide this node if there is no sign at all that it can be reached.
-    if findings.witness is None:
+    # All answers came over the other IP version, which says little about the advertised address. So this node stays as
+    # it is if there is any sign that it can be reached.
+    if findings.witness is None:  # no member's answer has counted so far
         findings = replace(findings, witness=other_version[0].asked)
-    if alternate_ip or _is_translated(identity) or findings.is_dialled:
+    seems_reachable = alternate_ip is not None or _is_translated(identity) or findings.is_dialled
+    if seems_reachable:
         return Decision(findings, alternate_ip=alternate_ip)
     return _hide(findings, own_ip, facts)
 
@@ -156,11 +159,7 @@ def judge_request(identity: Identity, findings: Findings, request: AddressReques
     own_ip = identity.own_ip
     dialled = request.dialled
     if dialled.version != own_ip.version:
-        # This may be the only way to learn the alternate address: if all members with that IP version are hidden, none
-        # can be asked.
-        if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
-            return Decision(findings, alternate_ip=dialled)
-        return Decision(findings)
+        return _judge_other_ip_version(identity, findings, dialled)
 
     is_from_internet = not is_private(dialled) and not is_same_link(request.source or dialled, own_ip)
     if is_from_internet:
@@ -168,15 +167,34 @@ def judge_request(identity: Identity, findings: Findings, request: AddressReques
     if dialled == identity.endpoint.ip:
         return Decision(findings)
 
-    # The member may lie about the address, so that counts only while no member on the Internet can be asked instead.
+    # The member has dialled an address that this node doesn't advertise. It may be lying, so this node doesn't take its
+    # word as long as it can ask a member on the Internet for a callback instead.
     if _can_ask_on_internet(findings.witness, own_ip, facts):
         return Decision(findings, needs_query=is_from_internet)
 
-    # An address that isn't this host's must have been translated, which is only plausible if its own is private.
-    is_plausible = is_from_internet if facts.is_of_this_host(dialled) else is_private(own_ip)
-    if is_plausible and (is_from_internet or not identity.is_hidden):
-        return _publish(replace(findings, witness=None), own_ip, dialled, facts)
+    if not _is_plausible(dialled, own_ip, facts, is_from_internet=is_from_internet):
+        return Decision(findings)
+    if identity.is_hidden and not is_from_internet:  # neighbours can reach even a hidden node
+        return Decision(findings)
+    return _publish(replace(findings, witness=None), own_ip, dialled, facts)
+
+
+def _judge_other_ip_version(identity: Identity, findings: Findings, dialled: Address) -> Decision:
+    """Decide whether `dialled`, at which a member has reached this node, becomes its alternate address.
+
+    This may be the only way to learn that address: if all members with that IP version are hidden, none can be asked.
+    """
+    if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
+        return Decision(findings, alternate_ip=dialled)
     return Decision(findings)
+
+
+def _is_plausible(dialled: Address, own_ip: Address, facts: Facts, *, is_from_internet: bool) -> bool:
+    """Return whether `dialled`, which a member has reported, may well be the address to advertise."""
+    if facts.is_of_this_host(dialled):
+        return is_from_internet
+    # A NAT must have translated the address, which is only plausible if this host's own is private.
+    return is_private(own_ip)
 
 
 def _can_ask_on_internet(witness: Address | None, own_ip: Address, facts: Facts) -> bool:
