@@ -91,14 +91,14 @@ class MemberDiscovery:
         return self._cluster_join.contact_fault is Fault.NOT_ACCEPTED and not self._node.has_live_others()
 
     def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
-        """Return the encoded faults of the contacts.
+        """Return the encoded faults for contacts that don't answer, don't accept this node, or are this node itself.
 
-        `is_refusal_explained` says that another fault already explains why the members don't accept this node.
+        If `is_refusal_explained`, another fault already says why this node isn't accepted, so it isn't repeated.
         """
         joining = self._cluster_join
         problems = []
-        is_explained = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
-        if joining.unanswered_contacts and self._expects_answers() and not is_explained:
+        is_redundant = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
+        if joining.unanswered_contacts and self._expects_answers() and not is_redundant:
             problems.append(joining.contact_fault.encode(encode_names(joining.unanswered_contacts)))
 
         if self._has_join_contacts:
@@ -183,10 +183,11 @@ class MemberDiscovery:
 
 
 def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
-    """Return remembered members as contacts, at this node's own port.
+    """Return remembered members as contacts, with port 0, which stands for this node's own port.
 
-    Members that left are used only if there are no others. So are hidden ones, which have to call this node themselves.
-    Transient ones are left to the search for missing members, because it is no problem if none of them answers.
+    Public members that haven't left are preferred, then public ones that have. Hidden members are the last resort,
+    since they normally have to call this node. Transient (token-admitted) members are never contacts, because it is no
+    problem if none of them answers; the Reconnector still looks for them.
     """
     nodes = [
         node for node in known_nodes.nodes if node.last_state is not LastState.REVOKED and not is_transient(node.meta)
@@ -198,7 +199,7 @@ def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
     addresses = []
     for node in best_nodes:
         addresses += [node.gossip_addr, node.proven_addr]
-    return [Contact(address, 0) for address in dict.fromkeys(addresses) if address]
+    return [Contact(address, port=0) for address in dict.fromkeys(addresses) if address]
 
 
 def _is_hidden_node(node: SavedNode) -> bool:

@@ -85,10 +85,10 @@ class ClusterJoin:
         self._retry_requested = asyncio.Event()
 
         self.contact_fault = Fault.NO_ANSWER if local_node.ownership.needs_approval else Fault.ACCEPTED
-        """Why the last attempt left this node alone. Without a fault here, a node that lacks approval would seem to
-        have asked for it already."""
-        self.resolved: set[Endpoint] = set()  # the contacts' endpoints as of the last attempt
-        self._members_at: dict[Endpoint, str] = {}  # the live members that were found at those
+        """Why the last attempt left this node alone, or ACCEPTED for no fault. A node that lacks approval starts with
+        NO_ANSWER, because it would otherwise seem to have asked a contact for approval already."""
+        self.resolved: set[Endpoint] = set()  # the contacts' endpoints at the last attempt, except this node's
+        self._members_at: dict[Endpoint, str] = {}  # the names of the live members at those endpoints
         self._self_contacts: dict[Contact, Endpoint] = {}  # the contacts that resolve only to this node
         self._missing: dict[Contact, Sequence[Endpoint]] = {}  # the contacts that didn't answer or didn't resolve
 
@@ -130,14 +130,14 @@ class ClusterJoin:
         }
 
     async def join(self) -> None:
-        """Try the contacts until another member is known and a contact has answered or is a member.
+        """Try the contacts until this node has joined their mesh, or until all of them turn out to be this node.
 
-        Also return if every contact turns out to be this node.
+        It has joined once it knows another live member, and one of the contacts has answered or is a live member.
         """
         self.contact_fault = Fault.NO_ANSWER
         while True:
             ownership = self._local_node.ownership
-            was_waiting = ownership.needs_approval  # this attempt may bring the certificate
+            was_unapproved = ownership.needs_approval  # read first, since the attempt may bring the certificate
             answers, unresolved = await self._try_contacts()
             if not answers and not unresolved:
                 break  # every contact is this node
@@ -148,13 +148,13 @@ class ClusterJoin:
                 break
 
             delay_s = self._backoff.take_next_delay()
-            has_answer = self.contact_fault is Fault.NOT_ACCEPTED
-            if has_answer and was_waiting and not ownership.is_revoked:
-                delay_s = min(delay_s, KNOCK_INTERVAL_S)
+            is_turned_away = self.contact_fault is Fault.NOT_ACCEPTED
+            if is_turned_away and was_unapproved and not ownership.is_revoked:
+                delay_s = min(delay_s, KNOCK_INTERVAL_S)  # an owner may approve this node at any moment
 
             if member_endpoints:
                 log.debug("no contact has answered yet, retrying in %.1fs", delay_s)
-            elif has_answer and (was_waiting or ownership.is_refused):
+            elif is_turned_away and (was_unapproved or ownership.is_refused):
                 log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)  # keys/statements.py logs why
             else:
                 reasons = _describe_failures(answers, unresolved)
@@ -275,12 +275,16 @@ class ClusterJoin:
         unresolved: Iterable[Contact],
         answers: Mapping[Endpoint, PushPullFinished],
     ) -> None:
-        """Record which contacts of an attempt have turned out to be this node, and which are missing."""
+        """Record which contacts of an attempt have turned out to be this node, and which are missing.
+
+        A contact is missing if its name didn't resolve, or if all its endpoints were tried and have failed.
+        `self.resolved` must already hold this attempt's endpoints, except those of this node.
+        """
         for contact, endpoints in resolved.items():
             self._self_contacts.pop(contact, None)
             self._missing.pop(contact, None)
-            is_this_node = self.resolved.isdisjoint(endpoints)  # that set leaves out this node's endpoints
-            if is_this_node:
+            leads_to_other_node = any(endpoint in self.resolved for endpoint in endpoints)
+            if not leads_to_other_node:
                 self._self_contacts[contact] = endpoints[0]
             elif all(endpoint in answers and answers[endpoint].failure for endpoint in endpoints):
                 self._missing[contact] = endpoints
@@ -291,31 +295,31 @@ class ClusterJoin:
     async def _knock(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
         """Try to join at all `endpoints` at once while this node awaits approval, and return the result for each.
 
-        Silent contacts must not hold anything up once another has answered. So `contact_fault` reports that answer at
-        once, and from then on `retry_now`, which follows an approval, ends the attempt. Endpoints that are cut short
-        have no result.
+        Once one contact has answered, the silent ones must not hold anything up. So `contact_fault` is set right away,
+        and from then on a call of `retry_now`, as happens after an approval, ends the attempt early. The endpoints that
+        are still being tried at that point are left out of the result.
         """
         joins = {endpoint: asyncio.create_task(self._local_node.join(endpoint)) for endpoint in endpoints}
-        retry = asyncio.create_task(self._retry_requested.wait())
-        answers: dict[Endpoint, PushPullFinished] = {}
-        has_answer = False
+        retry_request = asyncio.create_task(self._retry_requested.wait())
+        results: dict[Endpoint, PushPullFinished] = {}
+        may_end_early = False
         try:
-            while len(answers) < len(joins):
-                if has_answer and retry.done():
+            while len(results) < len(joins):
+                if may_end_early and retry_request.done():
                     break
-                awaited: list[asyncio.Task[Any]] = [task for endpoint, task in joins.items() if endpoint not in answers]
-                if has_answer:
-                    awaited.append(retry)
+                awaited: list[asyncio.Task[Any]] = [task for endpoint, task in joins.items() if endpoint not in results]
+                if may_end_early:
+                    awaited.append(retry_request)
                 await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
 
-                answers = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
-                if _find_contact_fault(answers.values()) is Fault.NOT_ACCEPTED:
+                results = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
+                if _find_contact_fault(results.values()) is Fault.NOT_ACCEPTED:  # a contact has answered
                     self.contact_fault = Fault.NOT_ACCEPTED
-                    has_answer = True
+                    may_end_early = True
         finally:
-            for task in (*joins.values(), retry):
+            for task in (*joins.values(), retry_request):
                 task.cancel()
-        return answers
+        return results
 
     async def _resolve_contact(self, contact: Contact) -> list[Endpoint]:
         """Return a contact's endpoints, at its own port and at this node's. Raise as `resolve` does."""

@@ -33,9 +33,10 @@ class MemberAddresses:
         if meta is not None:
             if meta.local_addr is not None and self._may_be_near(meta.local_addr):
                 candidates.insert(0, meta.local_addr)
-            # A hidden member, which advertises its overlay address, has no alternate one. It could use one to see where
-            # this node's packets come from.
-            if meta.alternate_addr is not None and advertised != overlay:
+            # Ignore a hidden member's alternate address. An honest one has none, and a hostile one could name one to
+            # learn where this node's packets come from.
+            is_hidden = advertised == overlay
+            if meta.alternate_addr is not None and not is_hidden:
                 candidates.append(meta.alternate_addr)
         if proven is not None:
             candidates.append(proven)

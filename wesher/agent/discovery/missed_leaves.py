@@ -49,9 +49,9 @@ class MissedLeaves:
         return Fault.PEER_LEFT.encode(incarnation) if incarnation else ""
 
     def on_event(self, event: Event) -> None:
-        """Note when this node may have been away, and wake `run` if it is still catching up since then.
+        """Note the time if `event` suggests that this node is back from an absence, and wake `run` if that is recent.
 
-        It may have been away if it has to announce itself again, or if it has just found its first member.
+        There are two signs of a return: this node has to announce itself again, or a member joins while it is alone.
         """
         match event:
             case LocalNodeSuspected() | LocalNodeUpdated():
@@ -60,7 +60,7 @@ class MissedLeaves:
                 if self._is_alone:
                     self._returned_at = monotonic()
                 self._is_alone = False
-                self._asked_at.pop(member.name, None)
+                self._asked_at.pop(member.name, None)  # if it goes missing again, ask about it again
             case MemberGone():
                 self._is_alone = not self._core.node.has_live_others()
             case _:
@@ -70,7 +70,8 @@ class MissedLeaves:
             self._changed.set()
 
     async def run(self) -> None:
-        """Ask about one missing node at a time. Never return."""
+        """For CATCH_UP_S after each absence of this node, ask other members whether the missing nodes have left, one
+        node at a time. Never return."""
         while True:
             await self._changed.wait()
             await asyncio.sleep(QUERY_INTERVAL_S)  # by then, a join has brought in the members that are alive
@@ -78,19 +79,19 @@ class MissedLeaves:
             if not self._is_catching_up:
                 continue
 
-            name = self._find_unexplained()
+            name = self._find_missing_node()
             if name is None:
                 continue
-            witnesses = self._choose_witnesses()
-            if witnesses:
-                await self._ask(name, witnesses)
-                self._changed.set()
+            members_to_ask = self._choose_members_to_ask()
+            if members_to_ask:
+                await self._ask_whether_left(name, members_to_ask)
+                self._changed.set()  # go on with the next missing node
 
     @property
     def _is_catching_up(self) -> bool:
         return monotonic() < self._returned_at + CATCH_UP_S
 
-    def _find_unexplained(self) -> str | None:
+    def _find_missing_node(self) -> str | None:
         """Return a node that seems to have failed, and that no member has been asked about lately."""
         self._asked_at = {name: at for name, at in self._asked_at.items() if monotonic() < at + CATCH_UP_S}
         live_names = self._list_live_names()
@@ -104,17 +105,17 @@ class MissedLeaves:
                 return node.name
         return None
 
-    def _choose_witnesses(self) -> list[Member]:
+    def _choose_members_to_ask(self) -> list[Member]:
         """Return a few random members to ask, public ones first, since hidden ones only answer once their tunnels are
         up. Go nodes can't answer at all."""
         members = [member for member in self._core.node.get_live_others() if has_claim(member.meta)]
         self._core.rng.shuffle(members)
         return sorted(members, key=lambda member: is_hidden(member.endpoint.ip, member.meta))[:MAX_WITNESSES]
 
-    async def _ask(self, name: str, witnesses: list[Member]) -> None:
-        """Ask the `witnesses` about the node `name` in turn, until one reports a leave that isn't outdated."""
-        for witness in witnesses:
-            view = await self._core.gossip.query_view(witness.endpoint, TunnelRequest(name))
+    async def _ask_whether_left(self, name: str, members_to_ask: list[Member]) -> None:
+        """Ask the members about the node `name` in turn, until one reports a leave that isn't outdated."""
+        for member in members_to_ask:
+            view = await self._core.gossip.query_view(member.endpoint, TunnelRequest(name))
             if view.tunnel is None:
                 continue
             self._asked_at[name] = monotonic()

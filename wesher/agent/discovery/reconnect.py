@@ -97,8 +97,8 @@ class Reconnector:
     def _find_targets(self) -> dict[Endpoint, float]:
         """Return the endpoints of the missing nodes, each with its longest delay between attempts in seconds.
 
-        Endpoints that now belong to a live member or to this node are skipped. A revoked node looks for nobody, and
-        nobody looks for it unless it may have a new key.
+        Endpoints that now belong to a live member or to this node are skipped. So are revoked nodes, unless one of them
+        may have been approved again under a new key. If this node itself is revoked, the result is empty.
         """
         if self._local_node.ownership.is_revoked:
             return {}
@@ -106,7 +106,7 @@ class Reconnector:
         live_members = self._live.get()
         missing_nodes = self._known_nodes.list_except(live_members)
         has_revoked = any(node.last_state is LastState.REVOKED for node in missing_nodes)
-        if has_revoked and not self._is_successor_missing():
+        if has_revoked and not self._may_need_revoked_nodes():
             missing_nodes = [node for node in missing_nodes if node.last_state is not LastState.REVOKED]
 
         targets: dict[Endpoint, float] = {}
@@ -117,14 +117,15 @@ class Reconnector:
         if not targets:
             return {}
 
-        # Comparing the last four bytes first is a quick test that suits every form of an address.
-        endings = {to.ip.packed[-4:] for to in targets}
+        # Drop the live members' endpoints. To save time, first compare the last four bytes of the addresses, which are
+        # the same whether an IPv4 address is stored in 4 bytes or in 16.
+        target_suffixes = {to.ip.packed[-4:] for to in targets}
         for member in live_members.values():
-            if member.addr[-4:] in endings:
+            if member.addr[-4:] in target_suffixes:
                 targets.pop(member.endpoint, None)
         return targets
 
-    def _is_successor_missing(self) -> bool:
+    def _may_need_revoked_nodes(self) -> bool:
         """Return whether a revoked node's address may be the only way back into the mesh. That is so if no public
         member is live, and an owner has approved a key that this node has never met.
 
