@@ -104,16 +104,19 @@ class OriginalSearch:
             await asyncio.Future()  # until cancelled
 
     async def _find_original(self) -> bool:
-        """Ask in rounds until it is clear whether the original is alive, by the table above, and return that."""
-        # Tunnels that have outlived the last run show that this is the original, because a copy would have had to boot.
-        # Their traffic would also pass for proof of life.
+        """Return whether another host is running with this node's key, which makes this node a copy of that original.
+
+        Other nodes are asked in rounds until that is clear. The rules are in this module's docstring.
+        """
+        # If tunnels are left from the last run, this host is the original: a copy has just booted, so it has none.
+        # Asking would even mislead, because the traffic in those tunnels would look like that of another host.
         if await self._helper.read_status():
             return False
 
         log.info("%s", read_fault(self.problem).cause)
         is_hidden_node = self._saved is not None and self._saved.is_hidden
         patience_s = HIDDEN_PATIENCE_S if is_hidden_node else PUBLIC_PATIENCE_S
-        answered_at = monotonic()
+        give_up_at = monotonic() + patience_s
         previous: _Answers = {}
 
         while self._core.config.join or self._core.known_nodes.nodes:
@@ -126,8 +129,8 @@ class OriginalSearch:
             self._add_original_addresses(answers)
             has_new_certificate = self._ownership.chain != chain_before
             if has_new_certificate or self._hints_at_original(answers):
-                answered_at = monotonic()
-            elif answers or monotonic() >= answered_at + patience_s:
+                give_up_at = monotonic() + patience_s
+            elif answers or monotonic() >= give_up_at:
                 break  # the answers show no sign of an original, or nobody has answered for too long
 
             previous = answers

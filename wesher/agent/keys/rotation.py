@@ -83,11 +83,11 @@ class KeyRotation:
         self._log_limit = log_limit
         self._history = history
 
-        self._logged_keys = local_node.keys
-        self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
-        self._advanced_at = monotonic()
-        self._observed_at = -inf
-        self._needed_keys: list[bytes] = []
+        self._logged_keys = local_node.keys  # as of the last `_report_changes`
+        self._switch_deadline = monotonic() + MAX_SWITCH_DELAY_S  # until then, members may lack the primary key
+        self._aged_at = monotonic()  # the last `_age_keys`
+        self._needed_keys_updated_at = -inf
+        self._needed_keys: list[bytes] = []  # fingerprints of the keys with which the known nodes last answered
         self._changed = asyncio.Event()
         self._applying = asyncio.Lock()
 
@@ -296,19 +296,19 @@ class KeyRotation:
             self._age_keys()
             keys = self._local_node.keys
             if keys.primary.key != self._logged_keys.primary.key:
-                self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
+                self._switch_deadline = monotonic() + MAX_SWITCH_DELAY_S
             is_saved = await self._local_node.change(keys=keys, encryption_key=self._choose_encryption_key(keys))
             self._report_changes(keys)
             return is_saved
 
     def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
-        """Return the primary key, unless a live member lacks it and needs an older one.
+        """Return the key to encrypt with: the primary key, or the one that a lagging member last answered with.
 
-        A member may have sent a new key to this node alone, and the others won't understand this node until they have
-        it too. Go nodes never get it. Other nodes are waited for no longer than MAX_SWITCH_DELAY_S, because a member
-        can invent them.
+        A live member lags if it lacks the primary key, which happens if a new key was sent to this node alone. It
+        wouldn't understand this node with that key. Go nodes never get a new key, so they always count as lagging.
+        Other members count for at most MAX_SWITCH_DELAY_S, because a hostile member can invent nodes that never get it.
         """
-        is_primary_new = monotonic() < self._switch_until
+        is_primary_new = monotonic() < self._switch_deadline
         holders = self._find_key_holders()
         live_names = {member.name for member in self._node.members() if member.is_live}
         lagging_names = live_names.intersection(holders.go_nodes)
@@ -338,17 +338,19 @@ class KeyRotation:
     def _age_keys(self) -> None:
         """Deduct the elapsed time from each key, and drop those that have expired, which wakes `run`.
 
-        A key is kept if a missing member needs it, so while any key can expire, `_known_nodes` is refreshed first.
+        A key doesn't expire while a missing member needs it. So if any key can expire, `_needed_keys` is updated first,
+        at most once per MIN_APPLY_INTERVAL_S.
         """
         now = monotonic()
         before = self._local_node.keys
-        if before.seconds_until_next_drop is not None and now >= self._observed_at + MIN_APPLY_INTERVAL_S:
-            self._observed_at = now
+        can_key_expire = before.seconds_until_next_drop is not None
+        if can_key_expire and now >= self._needed_keys_updated_at + MIN_APPLY_INTERVAL_S:
+            self._needed_keys_updated_at = now
             self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
             self._needed_keys = self._known_nodes.get_needed_keys()
 
-        self._local_node.keys = cluster_keys.advance_time(before, now - self._advanced_at, self._needed_keys)
-        self._advanced_at = now
+        self._local_node.keys = cluster_keys.advance_time(before, now - self._aged_at, self._needed_keys)
+        self._aged_at = now
         if len(self._local_node.keys.held) != len(before.held):
             self._changed.set()
 

@@ -70,7 +70,7 @@ class StatementExchange:
         self._changed = asyncio.Event()
 
         self._logged_problem = ""
-        self._ignored: dict[str, tuple[float, bytes]] = {}  # the time and the metadata, by name
+        self._ignored: dict[str, tuple[float, bytes]] = {}  # unapproved nodes by name: when last heard of, metadata
         self._turned_away: dict[str, float] = {}  # when each node last disagreed about the owner, by name or address
 
     # --- problems
@@ -242,10 +242,11 @@ class StatementExchange:
             self._ignored[name] = now, meta
 
     def on_turned_away(self, endpoint: Endpoint, reason: TurnedAway) -> None:
-        """Record that the node at `endpoint` disagrees about the owner, if that is the `reason`.
+        """Handle a failed exchange with `endpoint`: if the `reason` is a disagreement about the owner, record that.
 
-        It explains why a remembered node is missing, or why this one is alone. Any other host is a stranger, and a
-        revoked node is expected to disagree, so neither is recorded.
+        The record serves to explain an absence. It is kept under the name of each missing permanent member at that
+        address. If there is none and this node is alone, it is kept under the address. Otherwise the host is a stranger
+        and isn't recorded. Nor is a revoked node, which is expected to disagree.
         """
         is_same_owner = reason in (TurnedAway.NOT_ACCEPTED, TurnedAway.SAME_KEY)
         if is_same_owner:
@@ -314,10 +315,10 @@ class StatementExchange:
         return [signed for signed in statements if not self._ownership.has_statement(signed)]
 
     def _on_merged(self, candidates: Sequence[SignedStatement], max_news: int) -> None:
-        """Gossip and report those of `candidates` that have made it into the set, and wake the task that applies them.
+        """Gossip and report the `candidates` that the merge has accepted, and wake `run` to apply them.
 
-        If they are more than `max_news`, they aren't gossiped, and only revocations are reported. Revoked members are
-        evicted at once, before gossip can tell them anything else.
+        More than `max_news` of them mean that this node is just catching up, so it neither gossips them nor reports
+        approvals. Revoked members are always reported, and evicted at once, before gossip can tell them anything else.
         """
         new_statements = [signed for signed in candidates if self._ownership.has_statement(signed)]
         decoded = [read_statement(signed) for signed in new_statements]
@@ -328,7 +329,9 @@ class StatementExchange:
         revoked_keys = {statement.public_key for statement in decoded if isinstance(statement, Revocation)}
         if revoked_keys:
             self._report_revocations(revoked_keys)
-            self._turned_away.clear()  # it may list a revoked node by its address; the others return at the next dial
+            # A revoked node may be recorded under its address, so forget all disagreements about the owner. Those that
+            # still apply are recorded again at the next dial.
+            self._turned_away.clear()
 
         self._node.evict_refused(monotonic())
         self._changed.set()
@@ -353,7 +356,7 @@ class StatementExchange:
     async def run(self) -> None:
         """Apply new statements until cancelled. Return at once if there is no owner.
 
-        While there are none, regularly check for expired tokens, and retry revocations that the helper couldn't store.
+        Between statements, regularly check for expired tokens, and retry revocations that the helper couldn't store.
         """
         while self._ownership.has_owner:
             self._changed.clear()
@@ -392,7 +395,8 @@ class StatementExchange:
                 else:
                     self._revoked_in_helper.add(key)
 
-            if self._helper_error not in (0, previous_error):
+            is_new_error = bool(self._helper_error) and self._helper_error != previous_error
+            if is_new_error:
                 reason = os.strerror(self._helper_error)
                 log.error("the helper cannot store a revocation: %s; will retry", reason)
 
