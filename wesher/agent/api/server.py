@@ -72,7 +72,7 @@ class ControlServer:
         self._running_commands: set[asyncio.Task[Any]] = set()
         self._server: asyncio.Server | None = None
         self._open_connections = 0
-        self._waiting: dict[asyncio.StreamWriter, None] = {}  # connections waiting for their client, oldest first
+        self._waiting: dict[asyncio.StreamWriter, None] = {}  # an ordered set, oldest first; see `_allow_eviction`
         self._open_streams = 0
 
     def add_handlers(self, routes: Mapping[str, QueryHandler], commands: Mapping[str, CommandHandler]) -> None:
@@ -123,16 +123,23 @@ class ControlServer:
             if not has_room:
                 has_room = self._abort_longest_waiting()
             if has_room:
-                self._waiting[writer] = None
+                self._allow_eviction(writer)
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S) as deadline:
                     await self._handle_request(reader, writer, deadline)
         except (OSError, TimeoutError, h11.RemoteProtocolError):
             pass  # the client's fault, and it gets no answer
         finally:
-            self._waiting[writer] = None  # closing waits for the client to read
+            self._allow_eviction(writer)  # closing waits for the client to read
             await _close(writer)
-            self._waiting.pop(writer, None)
+            self._prevent_eviction(writer)
             self._open_connections -= 1
+
+    def _allow_eviction(self, writer: asyncio.StreamWriter) -> None:
+        """Mark the connection as waiting for its client, so that it may be aborted to make room for another."""
+        self._waiting[writer] = None
+
+    def _prevent_eviction(self, writer: asyncio.StreamWriter) -> None:
+        self._waiting.pop(writer, None)
 
     def _abort_longest_waiting(self) -> bool:
         """Abort the connection that has waited longest for its client. Return False if none is waiting."""
@@ -156,8 +163,8 @@ class ControlServer:
         is_command = request.method == b"POST" and path in self._commands
         arguments = await _read_arguments(connection, reader) if is_command else None
 
-        # Now it is the client that waits, so the connection can't be evicted.
-        self._waiting.pop(writer, None)
+        # The request is complete, so any further delay until the answer is not the client's fault.
+        self._prevent_eviction(writer)
         deadline.reschedule(loop.time() + _HANDLER_TIMEOUT_S)
         if is_command:
             status, answer = await self._run_command(path, arguments)
@@ -173,7 +180,7 @@ class ControlServer:
             answer = {"error": Fault.TOO_MANY_READERS.encode()}
 
         _write_response(connection, writer, status, answer, has_body=request.method != b"HEAD")
-        self._waiting[writer] = None
+        self._allow_eviction(writer)
         deadline.reschedule(loop.time() + _REQUEST_TIMEOUT_S)
         await writer.drain()
 
@@ -236,8 +243,8 @@ class ControlServer:
 def _is_trusted_client(writer: asyncio.StreamWriter, overlay_net: Network) -> bool:
     """Return whether the client is on this host or came through a tunnel.
 
-    A host on the same link can also send packets to the overlay address, but replies to it would have a different
-    source address.
+    It isn't enough that the client has connected to an overlay address, because a host on the same link can do that
+    too. So the route back to the client must also have that address as its source, as a route into a tunnel does.
     """
     local_end = writer.get_extra_info("sockname")
     client_end = writer.get_extra_info("peername")

@@ -143,16 +143,16 @@ def _select_status_entries(
 ) -> list[Mapping[str, Any]]:
     """Return the `members` that the status shows: those in gossip, and the failed ones that matter.
 
-    A failed member doesn't matter if this node isn't trying to reach anybody, or if a token has admitted it and it is
-    not the gateway of one of the `subnets`.
+    A failed member is shown if it is permanent (not admitted by a token), or the gateway of one of the `subnets`. None
+    is shown while one of this node's `problems` keeps it from even trying to reach the members.
     """
     gateways = {subnet["gateway"] for subnet in subnets}
-    is_trying = not any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
+    is_trying_to_connect = not any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
 
     entries = []
     for entry in members:
         if entry["state"] == "failed":
-            is_shown = is_trying and (entry["token"] is None or entry["name"] in gateways)
+            is_shown = is_trying_to_connect and (entry["token"] is None or entry["name"] in gateways)
         else:
             is_shown = entry["in_gossip"]
         if is_shown:
@@ -499,7 +499,8 @@ def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Map
 def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, float | None] | None) -> dict[str, Any]:
     """Return whether the tunnel is direct or relayed, why, and the seconds until a direct path may be tried again.
 
-    `tunnel` is the result of `_build_tunnel_fields`. `traversal` is None unless both ends are hidden.
+    `tunnel` is the result of `_build_tunnel_fields`. If both ends are hidden, `traversal` is the state of hole
+    punching: why the tunnel would be relayed, and the seconds until the next attempt. Otherwise it is None.
     """
     if tunnel["relay"] is not None:
         reason, retry_s = traversal or (RelayReason.BLOCKED, None)
