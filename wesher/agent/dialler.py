@@ -69,6 +69,8 @@ async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint
     finally:
         for task in attempts:
             task.cancel()
+
+    # There can be a winner even now, if it connected first but then failed. Its error is the one that matters.
     raise race.errors[race.winner or preferred]
 
 

@@ -82,7 +82,8 @@ def encode_own_metadata(
 ) -> bytes:
     """Return this node's metadata, with as many of the keys' `fingerprints` as fit.
 
-    Pass the most important fingerprints first: those of the primary key and of a pending one.
+    Pass the most important fingerprints first: those of the primary key and of a pending one. `unanswered` is the
+    bitmap of the peers that don't answer this node's handshakes (mesh/unanswered.py).
     """
     flags = (RELAY_FLAG | CARRIER_FLAG) if is_relay else 0
     meta = NodeMeta(
@@ -101,7 +102,7 @@ def encode_own_metadata(
     encoded = encode(meta)
     if len(encoded) <= MAX_SENT_META_BYTES:
         return encoded
-    # The limits on --routes reserve no room for `unanswered`, so it may have to borrow that of the version.
+    # The limits on --routes leave no room for `unanswered`, so the metadata can be too long. Omit the version then.
     return encode(replace(meta, version=None))
 
 
@@ -141,7 +142,7 @@ class LocalNode:
         self.keys = keys
         self.subnets: Sequence[AdvertisedSubnet] = ()
         self._advertised_fingerprints = keys.fingerprints
-        self._unanswered = 0
+        self._unanswered = 0  # the bitmap of the peers that don't answer handshakes
 
         self._node = node
         self._gossip = gossip
@@ -153,10 +154,10 @@ class LocalNode:
         self._file = file
         self._chosen_address = chosen_address
         self._known_nodes = known_nodes
-        self._recorded: set[tuple[str, Address]] = set()  # the members' working addresses at the last save
+        self._recorded_addresses: set[tuple[str, Address]] = set()  # where members answered, at the last save
         self._changed = asyncio.Event()
         self._save_timer: asyncio.TimerHandle | None = None
-        self._routine_save_at = -inf
+        self._routine_save_at = -inf  # `save_eventually` waits until then
 
         self._give_keys_to_gossip(keys, keys.raw_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
@@ -262,8 +263,8 @@ class LocalNode:
         self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
         # An address that still counts as working must not replace one at which the member has answered since.
         working = set(self._node.working_addresses.items())
-        self._known_nodes.record_addresses(dict(working - self._recorded))
-        self._recorded = working
+        self._known_nodes.record_addresses(dict(working - self._recorded_addresses))
+        self._recorded_addresses = working
         self._known_nodes.mark_revoked(self.ownership.revoked)
 
     def _build_state(self, keys: ClusterKeys) -> SavedState:
@@ -289,9 +290,10 @@ class LocalNode:
         """Return this node's own entry in the state file."""
         me = self._node.me
         identity = self._node.identity
-        if self._chosen_address is not None:
+        advertises_host_address = identity.local_ip is None  # neither hidden nor translated by a NAT
+        if self._chosen_address is not None:  # an option overrides the address, so keep this node's own last choice
             gossip_addr = self._chosen_address
-        elif identity.is_reached and identity.local_ip is None:
+        elif identity.is_reached and advertises_host_address:
             gossip_addr = str(me.endpoint.ip)
         else:
             gossip_addr = ""
@@ -338,11 +340,12 @@ class LocalNode:
             await asyncio.sleep(MIN_SAVE_INTERVAL_S)
 
     async def join(self, endpoint: Endpoint) -> PushPullFinished:
-        """Do a push/pull with the node at `endpoint`. Ask for its members first if the metadata format is unknown, or
-        if it may be a Go node.
+        """Do a push/pull with the node at `endpoint`, and return the result.
 
-        If that node can't decrypt the request, it may have missed a key rotation, so the request is repeated with each
-        of this node's other keys.
+        That node is first asked for its members in two cases: to choose this node's metadata format, if that is still
+        unknown, and to wait for it to finish starting, if it may be a Go node.
+
+        If it can't decrypt the push/pull, it may have missed a key rotation, so this node's other keys are tried too.
         """
         needs_format = not self._meta_format.is_known
         if needs_format or self._may_be_go_node(endpoint):
