@@ -86,19 +86,20 @@ class Measurement:
         return 0 < self.largest_echo < self.mtu
 
     def begin_round(self) -> list[int]:
-        """Return the sizes to send now, largest first, or none if the test is over."""
+        """Start a round, and return the packet sizes to send in it, largest first, or none if the test is over."""
         max_rounds = MAX_ROUNDS if self.largest_echo else MAX_UNANSWERED_ROUNDS
         if self.width is not None or self._rounds >= max_rounds:
             return []
         self._rounds += 1
         self.is_round_answered = False
 
-        if not self.largest_echo:
+        if not self.largest_echo:  # nothing has come back yet, so include a small packet that any path carries
             if self.last_width == WIDE:
                 return [self.mtu, SMALL_BYTES]
             return [self.mtu, int(self.last_width), SMALL_BYTES]
 
-        # The sizes exceed the largest echo by powers of two, so each round settles one more binary digit of the width.
+        # Search between the largest echo and the MTU, at 1, 2, 4, ... steps above that echo, so that each round finds
+        # one more binary digit of the width. The echo's own size is sent again to confirm it.
         sizes = [self.mtu]
         for shift in reversed(range(self.mtu.bit_length())):
             size = self.largest_echo + (STEP_BYTES << shift)
@@ -185,9 +186,11 @@ class Watch:
 
     def finish(self, width: float | None, endpoint: Address | None, now: float) -> bool:
         """Record the result of a test, and return whether it says something about the tunnel's current `endpoint`. It
-        doesn't if the tunnel has moved during the test, or if `width` is None because the test had no result."""
+        doesn't if the tunnel has moved during the test, or if `width` is None because the test had no result.
+
+        `settled`, the width to report, only takes a narrow result once the path has been narrow for SETTLED_S."""
         if endpoint != self.endpoint:
-            self.endpoint = None
+            self.endpoint = None  # makes the next test due at once
             return False
 
         self._has_evidence = width is not None

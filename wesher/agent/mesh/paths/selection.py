@@ -74,8 +74,8 @@ class Paths:
         # By public key.
         self._wanted: dict[bytes, _Wanted] = {}
         self._tunnels: dict[bytes, Tunnel] = {}
-        self._unsettled: set[bytes] = set()
-        self._timed: set[bytes] = set()  # at least the tunnels that have a timer
+        self._unsettled: set[bytes] = set()  # the tunnels that the next `choose` must look at, even without news
+        self._timed: set[bytes] = set()  # every tunnel that `has_timer`, and possibly some others
         self._unapplied: set[bytes] = set()  # chosen since the last `on_applied`
         self._open_at: dict[bytes, float] = {}  # the tunnels that wait for OPENING_DELAY_S
 
@@ -134,7 +134,8 @@ class Paths:
         reopenable = []
         for peer in peers:
             reach = self.get_reach(peer.public_key)
-            if not reach.is_go_node and (is_hidden or reach.advertised):
+            can_open = is_hidden or reach.advertised  # a public node leaves the opening to a hidden peer
+            if can_open and not reach.is_go_node:
                 reopenable.append(peer)
 
         relays_in_use = {peer.endpoint for peer in peers if peer.relay_port}
@@ -225,17 +226,17 @@ class Paths:
         """Update each tunnel's verdict and endpoint from WireGuard's `statuses`. Return whether `choose` has work to
         do, and the public keys of the peers that must be sent a test packet."""
         status_by_key = {status.public_key: status for status in statuses}
-        if self._former_overlay:
+        if self._former_overlay:  # forget the removed peers' addresses that WireGuard no longer sends to
             self._former_overlay &= {status.endpoint for status in status_by_key.values()}
 
-        busy_keys = self._timed | self._unsettled
-        self._timed = set()
+        unskippable_keys = self._timed | self._unsettled
+        self._timed = set()  # refilled below
         has_work = False
         keys_to_test = []
         for key, tunnel in self._tunnels.items():
-            # This runs for every tunnel at every reading, so an idle one whose status is the same object is skipped.
+            # This loop is hot, so skip an idle tunnel if its status is still the object that was read last time.
             status = status_by_key.get(key)
-            if status is not None and status is tunnel.idle_status and key not in busy_keys:
+            if status is not None and status is tunnel.idle_status and key not in unskippable_keys:
                 continue
 
             was_in_doubt = tunnel.is_in_doubt
@@ -248,9 +249,10 @@ class Paths:
                 needs_test = tunnel.observe(status, self._former_overlay, now)
                 if needs_test:
                     keys_to_test.append(key)
-                # A tunnel that comes into doubt, or out of it, may be that of a relay.
+                # A change of `is_in_doubt` counts as work, because it decides whether the peer can serve as a relay.
                 has_work = has_work or has_moved or tunnel.is_in_doubt != was_in_doubt or tunnel.is_due(now)
 
+            # Record what the next `choose` and the next reading must do with this tunnel.
             if former_state != (tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt):
                 self._unsettled.add(key)
             if tunnel.has_timer:
@@ -269,8 +271,8 @@ class Paths:
         is_hidden: bool,
         gone: Iterable[bytes] = (),
     ) -> list[Peer]:
-        """Update the paths, and return the peers whose tunnels have been looked at, with their endpoints. Those whose
-        tunnel this node will open in a moment are left out.
+        """Apply the path rules to each tunnel that may need it, and return those tunnels' peers with their endpoints.
+        A new peer is left out while its tunnel waits for OPENING_DELAY_S.
 
         peers     the peers that are new or have changed in any way, or all of them if `is_hidden` has changed
         reach     what gossip knows about the paths to each of `peers`, by name
@@ -285,7 +287,8 @@ class Paths:
 
         # Collect the tunnels to look at.
         keys = {*changed, *self._open_at, *self._unsettled, *self._list_due(now)}
-        keys.update(self._list_sending_to(former_addresses ^ new_addresses))
+        added_or_removed_addresses = former_addresses ^ new_addresses
+        keys.update(self._list_sending_to(added_or_removed_addresses))
         keys = self._delay_openings(keys, now, is_hidden=is_hidden)
 
         # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
@@ -301,7 +304,7 @@ class Paths:
 
         self._unsettled = {key for key in keys if not self._is_settled(key, around)}
         self._unapplied |= keys
-        self._timed |= keys
+        self._timed |= keys  # `on_applied` removes those that have no timer
 
         updated_peers = [self._with_current_path(self._wanted[key].peer) for key in keys]
         return sorted(updated_peers, key=lambda peer: peer.name)
@@ -380,8 +383,9 @@ class Paths:
     def _update_relays(
         self, relay_keys: Collection[bytes], keys: Iterable[bytes], now: float, *, is_hidden: bool
     ) -> set[Path]:
-        """Update the tunnels to the relays with `relay_keys`, and move any tunnel among `keys` off a narrow path.
-        Record the relays that are still on a direct path after that, and return the paths through them."""
+        """Update the tunnels to the relays with `relay_keys`, and move any tunnel among `keys` off a narrow path (one
+        that drops full-sized packets). Add the relays that end up on a direct path to `_relays`, and return the paths
+        through them."""
         without_relays = Surroundings(Relays(), self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
         relays = []
         for key in relay_keys:
@@ -391,8 +395,9 @@ class Paths:
                 self._relays[relay.path.endpoint] = relay
                 relays.append(relay)
 
+        # This step chooses among `_relays`, so they had to be added first. But it may also move a relay's own tunnel,
+        # so only afterwards is it clear which relays are direct.
         self._leave_narrow_paths(keys, now, is_hidden=is_hidden)
-
         for relay in relays:
             if not self._tunnels[relay.public_key].path.is_direct:
                 del self._relays[relay.path.endpoint]
@@ -419,7 +424,7 @@ class Paths:
                 tunnel.rests_until = -inf
             keys += self._list_due(now)
 
-        # Handshakes may have been lost while a relay's carrier wasn't up yet.
+        # If a new relay is reached over TCP, handshakes may have been lost before that connection was up. Repeat them.
         if any(self._tunnels[relay.public_key].path.is_tcp for relay in new_relays):
             for key, tunnel in self._tunnels.items():
                 is_reopened = reopen_if_waiting(tunnel, around)

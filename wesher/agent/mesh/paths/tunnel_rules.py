@@ -118,7 +118,8 @@ class Tunnel:
 
     @property
     def has_better_path(self) -> bool:
-        """Whether the peer answers gossip at an address that is preferable to the current path, or a carrier is."""
+        """Whether there is a better path than the current one: the address at which the peer answers gossip, or, for a
+        relayed tunnel whose peer `prefers_tcp`, a direct TCP connection."""
         if self.reach.prefers_tcp:
             return bool(self.path.relay_port)
 
@@ -126,14 +127,15 @@ class Tunnel:
         if working is None:
             return False
         if working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp:
-            return False
+            return False  # that address drops full-sized packets
 
-        # A liar can name an address of their own that passes on gossip, and nothing else. So a proven path is only left
-        # for a local address, or to get away from a relay or TCP.
+        # A malicious member can name an address of its own as the peer's, and forward only gossip from there. So a
+        # proven path is kept, unless the working address is a local one, or the path uses a relay or TCP.
         is_local = working != self.reach.advertised and is_private(working)
         if self.is_proven and not (is_local or self.path.relay_port or self.path.is_tcp):
             return False
 
+        # The working address beats any path that isn't UDP to one of the peer's addresses. Otherwise, order decides.
         addresses = self.reach.addresses  # the best first
         is_ranked = self.path.is_direct and self.path.first_hop in addresses
         if not is_ranked:
@@ -285,14 +287,17 @@ def is_settled(tunnel: Tunnel, around: Surroundings) -> bool:
 
 
 def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: float, now: float) -> None:
-    """Follow any move by the peer, and then switch paths or reset the session if the tunnel is silent, fails a test, or
-    has a better path or none. `reach` is what gossip knows now, and `delay_s` how long the peer gets to act first."""
+    """Apply all the rules to a tunnel. First follow the peer, if it has moved the tunnel to another path. Then switch
+    paths or reset the session if the tunnel is silent, has failed a test, has a better path, or has lost its path.
+
+    `reach` is what gossip knows now, and `delay_s` how long the peer gets to act first."""
     is_peer_back = reach.is_live and not tunnel.reach.is_live
     has_news = is_peer_back or (reach.is_live and reach.working != tunnel.reach.working)
     tunnel.reach = reach
     if has_news:
         _restart_retries(tunnel, delay_s, now)
 
+    # After a suspend or a change of network, open the tunnel anew as soon as there is a path for it.
     if tunnel.is_stale and list_paths(reach, around.relays):
         _start_over(tunnel, around)
         tunnel.is_stale = False
@@ -300,7 +305,8 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
         return
 
     _adopt_foreign_path(tunnel, around)
-    if tunnel.path.nat_port and tunnel.endpoint not in around.overlay:
+    is_on_punched_path = tunnel.path.nat_port and tunnel.endpoint not in around.overlay  # and not back at a relay
+    if is_on_punched_path:
         _keep_or_leave_punched_path(tunnel, around.relays, now, is_hidden=around.is_hidden)
         return
 
@@ -356,7 +362,8 @@ def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: 
     if current is None or tunnel.is_in_doubt or (reach.advertised is None and not is_hidden):
         return
 
-    # While a tunnel between public nodes tries a relay, it fails all the nodes that are relayed through it.
+    # A tunnel between public nodes may carry relayed tunnels, which are cut off whenever it tries a relay itself. Such
+    # a tunnel is therefore patient: it repeats its search less often.
     may_carry_others = not is_hidden and reach.advertised is not None
     path_by_endpoint = _find_alternative_paths(reach, relays)
     best_endpoint = tunnel.narrow.choose(current, path_by_endpoint, now, is_patient=may_carry_others)
@@ -431,7 +438,8 @@ def _has_peer_punched(tunnel: Tunnel, around: Surroundings) -> bool:
 
 
 def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
-    """Keep a punched path, unless there is a better one, or it has been given up or is no longer needed."""
+    """Keep a path that was punched through the NATs, unless there is a better one, it is no longer needed, or
+    `Paths.end_punch` has given it up."""
     is_given_up = tunnel.is_punch_over
     tunnel.is_punch_over = False
 
@@ -441,7 +449,7 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
     if tunnel.silence.verdict is not Verdict.WORKS:
         tunnel.silence.stop()
 
-    former_relay_path = relays.find_path(tunnel.session_relay)
+    former_relay_path = relays.find_path(tunnel.session_relay)  # can take the tunnel back without a new session
     is_needed = is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)
     if tunnel.has_better_path:
         _move_to_better_path(tunnel, now)
@@ -451,8 +459,8 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
         path = choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True)
         tunnel.move(path, is_reset=True)
     elif is_given_up and tunnel.session_relay is not None:
-        # There is no relay left. A path that has worked would still be the best hope, but this endpoint has never
-        # answered, and may be a stranger's.
+        # There is no relay left, and the session is still the relay's, so the punched endpoint has never answered. Drop
+        # it, because it may be a stranger's. One that has worked is kept, as the best remaining hope.
         tunnel.path = LEARNED_PATH
         tunnel.endpoint = None
         tunnel.is_reset = True
@@ -467,13 +475,13 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
     if is_usable:
         tunnel.leaves_at = inf
     else:
-        # Both ends hear of a relay's death at the same moment, so one of them has to wait.
+        # Leave at once, except from a relay. Both ends hear of its death at the same moment, so one waits `delay_s`.
         leaves_at = now + delay_s if tunnel.endpoint in around.overlay else now
         tunnel.leaves_at = min(tunnel.leaves_at, leaves_at)
 
-    # A peer that moves to a relay has usually found the direct path dead, so that isn't retried for a while. But it may
-    # just have restarted, and lost the endpoint of this hidden node. If it moved during our test, the handshake that
-    # would have followed the test is still needed to tell the two cases apart.
+    # A peer that moves to a relay has usually found the direct path dead, so postpone the next try of that path.
+    # But if this node is hidden, the peer may just have restarted and lost our endpoint. Only a direct handshake tells
+    # the two cases apart, and if the peer moved while our test packet was unanswered, we haven't tried one yet.
     has_moved_to_relay = was_direct and tunnel.path.relay_port
     is_direct_path_untried = around.is_hidden and tunnel.has_moved_in_test
     if has_moved_to_relay and not has_news and not is_direct_path_untried:
@@ -481,7 +489,8 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
 
 
 def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]:
-    """Return the path to which the peer may have moved the tunnel, and whether it can still be used."""
+    """Return the path that WireGuard really uses, and whether the tunnel may stay on it. It differs from `tunnel.path`
+    if the peer has moved the tunnel."""
     endpoint = tunnel.endpoint
     path = tunnel.path
     reach = tunnel.reach
@@ -493,18 +502,20 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
             return LEARNED_PATH, False
         return relayed_path, True
 
-    # The tunnel is still on its carrier.
+    # The tunnel is still on its carrier, the TCP connection that WireGuard reaches on loopback.
     if path.is_tcp and endpoint in (LOOPBACK, None):
         is_usable = tunnel.is_proven or path.endpoint in reach.tcp_addresses
         return path, is_usable
 
-    # This node hasn't chosen a direct path over UDP, so any endpoint that WireGuard has comes from the peer.
+    # This node hasn't chosen a direct path over UDP, so any endpoint that WireGuard has comes from the peer. Keep
+    # it if it works, or if the peer is hidden and so advertises no address to try instead.
     if path.is_tcp or not path.is_direct:
         is_usable = reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
         if endpoint is not None and endpoint in (reach.working, reach.advertised):
             return Path(endpoint), is_usable
         return LEARNED_PATH, is_usable
 
+    # The tunnel is on the direct path that this node has chosen.
     is_usable = tunnel.is_proven or path.endpoint in reach.addresses
     return path, is_usable
 
@@ -522,7 +533,7 @@ def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
 
 def _try_next_path(tunnel: Tunnel, silent_path: Path, relays: Relays, now: float) -> None:
     """Move a tunnel off the `silent_path`. When all paths have failed, wait on the first one before starting over."""
-    if tunnel.path.is_direct and not tunnel.failed:
+    if tunnel.path.is_direct and not tunnel.failed:  # a direct path is the first to fail, so don't return to it soon
         tunnel.postpone_retry(now)
     tunnel.failed.add(silent_path)
 
@@ -530,14 +541,16 @@ def _try_next_path(tunnel: Tunnel, silent_path: Path, relays: Relays, now: float
     untried_paths = [path for path in paths if path not in tunnel.failed]
     if untried_paths:
         tunnel.move(untried_paths[0], is_reset=True)
-        tunnel.failed.add(tunnel.path)  # already now, since a handshake from the peer may pull WireGuard off this path
+        # Mark the new path as tried right away. A handshake from the peer may pull WireGuard off it before it fails.
+        tunnel.failed.add(tunnel.path)
         return
 
     if paths:
         tunnel.move(paths[0], is_reset=True)
     tunnel.failed.clear()
 
-    # Gossip would notice that UDP works again, but not that a new network lets out only TCP.
+    # Gossip ends the wait early if UDP works again. It can't notice a new network that lets out only TCP, though, so
+    # the wait is short if TCP may be the only option.
     may_need_tcp = tunnel.reach.tcp_addresses and tunnel.reach.working is None and not relays
     rest_s = PATIENCE_S if may_need_tcp else PATH_REST_S
     tunnel.rests_until = now + rest_s
@@ -560,7 +573,8 @@ def _list_fallback_paths(tunnel: Tunnel, silent_path: Path, relays: Relays) -> l
 
 
 def _move_to_better_path(tunnel: Tunnel, now: float) -> None:
-    """Move to the path of `has_better_path`, test it, and back off the next attempt."""
+    """Move to the better path that `has_better_path` has found, and have it tested. In case it fails, also postpone the
+    next such move."""
     working_address = tunnel.reach.working
     better_path = list_carriers(tunnel.reach)[0] if working_address is None else Path(working_address)
     was_indirect = bool(tunnel.path.relay_port) or tunnel.path.is_tcp
@@ -569,7 +583,7 @@ def _move_to_better_path(tunnel: Tunnel, now: float) -> None:
     tunnel.postpone_retry(now)
     tunnel.left_path = tunnel.path
     if was_indirect:
-        tunnel.failed.add(better_path)  # until it has proven otherwise
+        tunnel.failed.add(better_path)  # counts as failed until a reply arrives
 
     # A working direct session is kept. One through a relay or a carrier is reset, because a late packet from there
     # would pull WireGuard back.

@@ -69,8 +69,8 @@ class Silence:
         self.verdict = Verdict.UNKNOWN
         self.quiet_since = -inf  # the last reply, or the start of the wait for a handshake
 
-        self._delay_s = delay_s
-        self._get_lag = get_lag
+        self._delay_s = delay_s  # how long the peer gets to act first
+        self._get_lag = get_lag  # the seconds by which a round trip is longer than usual
         self._get_round_trip = get_round_trip
 
         # The last reading.
@@ -79,7 +79,7 @@ class Silence:
         self._observed_at = -inf
 
         # The reply that is expected.
-        self._patience_s: float | None = None  # from `restart` until `start`
+        self._patience_s: float | None = None  # the time allowed for a handshake; set by `restart`, used up by `start`
         self._handshake_due_at = -inf
         self._deadline = inf
         self._verdict_at_deadline = Verdict.SILENT
@@ -202,6 +202,7 @@ class Silence:
         if received_bytes and not last_handshake:  # the peer's initiation has arrived, so a session must follow
             self._confirmation_due_at = now + self._get_confirmation_wait()
 
+        # Whatever has arrived is a reply, unless it is just the peer's own initiations, which show by their size.
         has_received = rx_bytes and received_bytes  # a counter that has dropped to 0 has only been reset
         has_reply = has_received and (has_new_handshake or received_bytes not in _INITIATIONS_BYTES)
         if has_reply:
@@ -212,6 +213,7 @@ class Silence:
             self.verdict = self._verdict_at_deadline
             self._deadline = inf
         elif sent_bytes > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
+            # Data has been sent and no deadline is running yet, so start one. The peer owes at least a keepalive.
             self._expect(now + KEEPALIVE_PATIENCE_S, Verdict.SILENT)
 
         if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
