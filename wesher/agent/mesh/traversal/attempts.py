@@ -117,7 +117,8 @@ class Schedule:
         if not options:
             return RelayReason.NO_ADDRESS
 
-        # The more hopeful record counts: the one with fewer failures, or else with the shorter wait.
+        # Each offer says how many attempts have failed, and how long to wait before the next. Both ends go by the offer
+        # with fewer failures, or in a tie, with the shorter wait.
         failures, wait_s = min((own_offer.failures, own_offer.wait_s), (peer_offer.failures, peer_offer.wait_s))
         if wait_s:
             self._failures = failures
@@ -177,14 +178,16 @@ class Schedule:
 
 
 def _time_attempt(option: _Option, own_offer: Offer, peer_offer: Offer) -> Attempt:
-    """Return this end's part in an attempt: how long after the relay's signal it starts to send, and when it stops."""
-    # A helper's setup time is allowed twice, here and below, because it varies most on a busy host.
+    """Return this end's part in an attempt: it sends from `delay_s` until `pause_s` after the relay's signal. The
+    latter is also how long the relay pauses the packets between the two ends."""
+    # `setup_ms`, the time that an end's helper needs, is doubled here and below, because it varies most on a busy host.
     head_start_s = 0.0
     if option.first_sender is not None:
         head_start_s = HEAD_START_S + 2 * option.first_sender.setup_ms / 1000
 
     # The end that is nearer to the relay gets the signal sooner, and waits for half the difference of the round trips.
-    delay_s = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2000
+    signal_lead_ms = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2
+    delay_s = signal_lead_ms / 1000
     if option.first_sender is peer_offer:
         delay_s += head_start_s
 

@@ -45,9 +45,11 @@ class Demand:
         self._stream_ends_at = now + STREAM_TAIL_S
 
     def observe(self, tx_bytes: int, last_handshake: int, now: float, *, has_relayed: bool = False) -> bool:
-        """Take WireGuard's counter, and return whether other programs have used the tunnel lately. A reading after a
-        handshake doesn't count, because it includes whatever gossip had been queued before. Nor does one of a tunnel
-        that `has_relayed` the packets of another."""
+        """Record a reading of WireGuard's counter, and return whether other programs have used the tunnel lately.
+
+        Their bytes since the last reading go into a leaky bucket, whose level decides. The bucket is left alone if the
+        counter also includes an unknown amount from the agent: from one of gossip's TCP streams, from gossip that was
+        queued until a new handshake, or because the tunnel `has_relayed` the packets of another."""
         is_free_of_streams = self._observed_at > self._stream_ends_at
         is_same_session = last_handshake == self._last_handshake
         if is_free_of_streams and is_same_session and not has_relayed:
