@@ -36,7 +36,10 @@ class NewNames:
         return min((deferral.deadline for deferral in self._deferred.values()), default=None)
 
     def defer(self, peers: Mapping[str, Peer], is_remembered: Callable[[str], object], now: float) -> set[str]:
-        """Return the deferred names among `peers`. A name without a peer stays known while it `is_remembered`."""
+        """Return the names among `peers` to keep out of the hosts file for now: those that aren't known yet.
+
+        A name becomes known with its first handshake (`observe`), or at its deadline. It stays known for as long as it
+        has a peer or `is_remembered`."""
         for name, deferral in self._deferred.items():
             if now >= deferral.deadline:
                 self._known.add(name)

@@ -43,12 +43,13 @@ def restore_address_claim(
     A saved time from a wrong clock is replaced by the current time, or the claim would count as the newest forever."""
     saved_node = saved.get_local_node(node_name)
     was_pinned = saved_node is not None and saved_node.attempt == PINNED_ATTEMPT
-    if saved_node is None or was_pinned is not pinned:
+    if saved_node is None or was_pinned != pinned:
         attempt = PINNED_ATTEMPT if pinned else 0
         return AddressClaim(attempt, seconds_since_2020)
 
     claim_time = saved_node.claim_time
-    is_from_before_clock_was_set = claim_time < MIN_VALID_TIME_S <= seconds_since_2020
+    is_clock_set = seconds_since_2020 >= MIN_VALID_TIME_S
+    is_from_before_clock_was_set = is_clock_set and claim_time < MIN_VALID_TIME_S
     if is_in_future(claim_time, seconds_since_2020) or is_from_before_clock_was_set:
         claim_time = seconds_since_2020
     return AddressClaim(saved_node.attempt, claim_time)
@@ -99,9 +100,11 @@ def find_free_attempts(
     absent: Collection[Address],
     own_subnets: Collection[Network],
 ) -> list[int]:
-    """Return the attempts after `current`, wrapping around, whose addresses are free: not `taken`, not our current one,
-    and not the net's first or last. `absent` addresses sort later, because their members may come back. Those in this
-    node's own subnets sort last, because members that accept such a subnet refuse them."""
+    """Return the attempts (numbers of the addresses derived from `name`) that this node could move to, best first.
+
+    Their addresses aren't `taken`, the current one, or the net's first or last. The order starts after `current` and
+    wraps around, with two exceptions. `absent` addresses come later, because their members may come back. Addresses in
+    `own_subnets` come last, because members that accept such a subnet refuse them."""
     encoded_name = name.encode("ascii")
     current_address = derive(net, encoded_name, current)
 

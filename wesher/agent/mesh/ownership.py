@@ -83,12 +83,13 @@ class Ownership:
         self._verified: dict[Certificate, None] = {}  # those whose signatures have been checked, oldest first
 
         self._today = 0  # in seconds since 2020
-        self._expiries: set[int] = set()  # of the tokens whose nodes have shown themselves
+        self._expiries: set[int] = set()  # the expiry times of all certificates that `_verify` has accepted
         self._expired_callers: dict[str, tuple[int, int]] = {}  # the token's expiry and the last call, by name
 
         self.merge_local(saved)
-        # If `--owner` is missing or wrong in this run, the next one must still find everything.
-        self._foreign = [signed for signed in saved if not self._is_known(signed)]
+        # Saved statements that no current owner has signed are only kept to be saved again. `--owner` may be missing or
+        # wrong in this run, and the next run must still find them.
+        self._unrecognised = [signed for signed in saved if not self._is_known(signed)]
 
     # --- this node
 
@@ -321,7 +322,7 @@ class Ownership:
         for certificate in self._own_certificates:
             statements += certificate.chain
         statements += self.statements
-        statements += self._foreign
+        statements += self._unrecognised
 
         unique_statements = tuple(dict.fromkeys(statements))
         return unique_statements[:MAX_NODES]
@@ -425,8 +426,12 @@ class Ownership:
     ) -> list[ExtensionMessage]:
         """Return the statements' part of the answer to a push/pull that had these digests.
 
-        It has the revocations unless the requester is known to have them, and the approvals if they are known to
-        differ. If the revocations differ, this node's digests tell the requester to send its own.
+        A digest is None if the request had none. Statements are listed newest first. The answer includes:
+
+        the digest of the approvals       always
+        the revocations                   unless the requester's digests show that it has the same ones
+        the digests of the revocations    if the requester's differ, which tells it to send its own revocations
+        the approvals                     if the requester's digest differs
         """
         messages: list[ExtensionMessage] = [CertificateDigest(self.statements.digest)]
         statements: list[SignedStatement] = []
@@ -470,7 +475,8 @@ class Ownership:
         if not unchecked or not self.has_owner:
             return
 
-        # A certificate doesn't say who has signed it, so try it as an owner's, and then as each token's.
+        # A certificate doesn't say who has signed it. So check it as it is, in case an owner has, and then with each
+        # token appended to its chain, in case that token has.
         tokens = self._collect_tokens(decoded)
         for certificate in unchecked:
             variants = [read_chain((*certificate.chain, token)) for token in tokens]

@@ -244,17 +244,17 @@ class _Contest:
     def _resolve_conflicts(self, reserved: Mapping[object, str]) -> tuple[list[Peer], list[Refusal]]:
         """Return the candidates that get their address, key and name, and refusals for the others. None of them gets
         an address that is `reserved` for a retained peer."""
-        # Only the candidates that get their key and name compete for addresses.
+        # First find out who would get their key and name. Only they compete for addresses.
         by_precedence = _sort_by_precedence(self._candidate_peers, self._active_peers)
         with_key_and_name, _ = _remove_duplicates(by_precedence, {}, _get_key_and_name)
 
-        # The best claim to an address comes last, so it overwrites the others.
+        # Then find the winner of each address. The best claim is put into the dict last, so it overwrites the others.
         worst_claim_first = sorted(with_key_and_name, key=self._rank_address_claim, reverse=True)
         winner_by_address = {peer.overlay_addr: peer for peer in worst_claim_first}
         winner_names = {peer.name for peer in winner_by_address.values()}
 
-        # Hand out all three claims, to those winners first. The sort is stable, so the other peers keep their order for
-        # what the winners leave.
+        # Finally hand out addresses, keys and names, to those winners first. The others follow in order of precedence
+        # (the sort is stable), because a peer that has lost its address leaves its key and name free.
         winners_first = sorted(by_precedence, key=lambda peer: peer.name not in winner_names)
         return _remove_duplicates(winners_first, reserved, get_unique_attributes)
 
@@ -330,7 +330,8 @@ class PeerSelector:
     def _collect_affected(
         self, changed: Set[str], policy: Policy, retained: Sequence[Peer]
     ) -> tuple[set[str], Sequence[Member]]:
-        """Bring the claims up to date. Return the names whose outcome may have changed, and the members to judge."""
+        """Update `_claims`. Return the names whose outcome may have changed, and the members to judge again."""
+        # Start with the changed members, the present and former retained peers, and whoever had a rival until now.
         retained_by_name = {peer.name: peer for peer in retained}
         names = {*changed, *retained_by_name, *self._retained_names, *self._claims.list_rivals()}
         self._retained_names = retained_by_name.keys()
@@ -349,6 +350,7 @@ class PeerSelector:
             self._update_underlay()
             return names, members
 
+        # Otherwise add only those that have a rival now, or claim an address that has joined or left the underlay.
         names.update(self._claims.list_rivals())
         changed_addresses = self._update_underlay()
         names.update(self._claims.list_holders(changed_addresses))
@@ -366,7 +368,7 @@ class PeerSelector:
     def _update_underlay(self) -> Set[str]:
         """Refresh the underlay (see `select_peers`), and return the addresses that have joined or left it."""
         former_underlay = self._underlay
-        self._underlay = self._list_underlay() if self._claims.transient else frozenset()
+        self._underlay = self._list_underlay() if self._claims.token_admitted else frozenset()
         return former_underlay ^ self._underlay
 
     def _record_claims(self, names: Iterable[str], retained: Mapping[str, Peer], pinned: Pinned) -> None:
@@ -390,7 +392,7 @@ class _Claims:
     that net counts as a claim, because a retained peer must not capture it."""
 
     def __init__(self) -> None:
-        self.transient: set[str] = set()  # the names of the nodes that a token has admitted
+        self.token_admitted: set[str] = set()  # the names of the nodes that a token has admitted
         self._by_name: dict[str, tuple[bytes | str, ...]] = {}
         self._holders: dict[bytes | str, list[str]] = {}
         self._shared: set[bytes | str] = set()  # the claims that have several holders
@@ -412,7 +414,8 @@ class _Claims:
         return self.list_holders(self._shared)
 
     def replace(self, name: str, peers: Collection[Peer], pinned: Pinned) -> None:
-        """Replace the claims of `name` with those of `peers`."""
+        """Record that `name` now claims itself, and the keys and overlay-net addresses of `peers`. These are its
+        retained peer, its live one, or both. Without any, it claims nothing."""
         self._remove(name)
         if not peers:
             return
@@ -431,10 +434,10 @@ class _Claims:
             self._holders.setdefault(claim, []).append(name)
 
         if pinned.owners and any(get_prefix_length(peer) > 0 for peer in peers):
-            self.transient.add(name)
+            self.token_admitted.add(name)
 
     def _remove(self, name: str) -> None:
-        self.transient.discard(name)
+        self.token_admitted.discard(name)
         for claim in self._by_name.pop(name, ()):
             holders = self._holders[claim]
             holders.remove(name)
@@ -488,8 +491,9 @@ def make_peer(member: Member, policy: Policy, active: Peer | None = None) -> Pee
     peer = build_peer(member.name, member.endpoint.ip, meta, policy.pinned)
     verdict = policy.peer_verdict(peer)
 
-    # Any member can advertise an unusable endpoint for another, which must not cost a certified node its tunnel. That
-    # endpoint is left to paths/tunnel_rules.py, which only tries it once the tunnel has fallen silent.
+    # Any member can advertise an unusable endpoint for another, which must not cost a certified node its tunnel. So if
+    # such a node is an active peer already, judge it again with LEARNED, which keeps the endpoint that WireGuard has.
+    # paths/tunnel_rules.py won't try the advertised one until the tunnel has fallen silent.
     has_bad_endpoint = verdict in _ENDPOINT_VERDICTS
     if has_bad_endpoint and _has_same_key_and_address(active, peer) and needs_certificate(policy.pinned, peer.name):
         peer = replace(peer, endpoint=LEARNED)
@@ -572,10 +576,12 @@ def _remove_duplicates(
 
 
 def _select_retained(live: Sequence[Peer], retained: Sequence[Peer], max_peers: int) -> list[Peer]:
-    """Return the retained peers that take no address, key, name, endpoint or slot from a live one. The helper might
-    otherwise prefer them for being active, or refuse a live peer's endpoint as an overlay address."""
+    """Return the retained peers that take no address, key, name, endpoint or slot from a live one.
+
+    Such conflicts can't be left to the helper. It might prefer the retained peer, which is active already, or refuse a
+    live peer whose endpoint is the retained one's overlay address."""
     unique_peers, _ = _remove_duplicates((*live, *retained), {}, get_unique_attributes)
-    unique_retained = unique_peers[len(live) :]  # the live peers have no duplicates among themselves
+    unique_retained = unique_peers[len(live) :]  # all live peers are still in front, since none is a duplicate
 
     live_endpoints = {peer.endpoint for peer in live}
     live_addresses = {peer.overlay_addr for peer in live}

@@ -105,8 +105,9 @@ class RevocationSources:
         return tuple(sources)
 
     def record_answer(self, source: RevocationSource) -> bool:
-        """Record an answered push/pull, and return whether the list is worth saving at once. Replacing one member with
-        another is not: in a large mesh, nearly every push/pull does that."""
+        """Record an answered push/pull, and return whether to save the sources at once: if the member is new, or its
+        endpoints have changed. A new member that displaces the oldest one doesn't count, because in a large mesh nearly
+        every push/pull does that."""
         key, endpoint = source
         slot = self._slots.pop(key, None)  # so that it moves to the end
         if slot is None:

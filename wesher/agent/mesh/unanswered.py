@@ -49,13 +49,16 @@ class UnansweredPeers:
         self._live_at: dict[bytes, float] = {}  # when each peer without a handshake was last seen live
 
     def observe(self, statuses: Mapping[bytes, PeerStatus], is_live: Callable[[bytes], bool], now: float) -> None:
-        """Update `keys` from WireGuard's `statuses`, which are keyed by public key."""
+        """Update `keys` from WireGuard's `statuses`, which are keyed by public key.
+
+        The wait for a peer starts when this node has sent to it without completing a handshake. It ends with a
+        handshake, or once the peer hasn't been live for MAX_DEATH_S."""
         live_at = {}
         waiting_since = {}
         for key, status in statuses.items():
             if status.last_handshake:
                 continue
-            # A silent tunnel is reset for each path that it tries, which clears its last handshake and its counters.
+            # A wait goes on even if `tx_bytes` is back at 0, because a silent tunnel is reset for each path it tries.
             has_sent = status.tx_bytes or key in self._waiting_since
             if not has_sent:
                 continue
@@ -79,17 +82,20 @@ class RequestedResets:
         self._granted: dict[bytes, int] = {}  # by public key, the incarnation for which a peer has had its reset
 
     def take_due(self, requests: Mapping[bytes, int], statuses: Mapping[bytes, PeerStatus], now: float) -> list[bytes]:
-        """Return the public keys to reset now. `requests` maps the key of each peer that lists this node to the
-        incarnation in which it does so."""
-        # A peer with a new incarnation has made a new request.
+        """Return the public keys of the peers to reset now, so that WireGuard forgets their handshake timestamps.
+
+        `requests` has the peers that report their handshakes to this node as unanswered. It maps each one's public key
+        to the incarnation of its report."""
+        # Keep only the grants whose request still stands with the same incarnation. Any other is a new request.
         self._granted = dict(self._granted.items() & requests.items())
 
         due = []
         for key, incarnation in requests.items():
             status = statuses.get(key)
-            if status is None or not status.rx_bytes:  # WireGuard has no timestamp to forget
+            if status is None or not status.rx_bytes:  # nothing has arrived, so there is no timestamp to forget
                 continue
-            # One reset is enough if a session follows. Otherwise a replay may have brought the old timestamp back.
+            # Skip a peer that has had its reset, and a handshake since. Without a handshake it is reset again, because
+            # a replay may have brought the old timestamp back.
             if key in self._granted and status.last_handshake:
                 continue
             if now >= self._get_quiet_since(key) + MIN_QUIET_S:
