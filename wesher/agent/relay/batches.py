@@ -67,7 +67,7 @@ def send_batch(
         except BlockingIOError:
             raise
         except OSError:
-            pass  # the kernel doesn't fragment a batch's datagrams, and may insist on a device with checksum offload
+            pass  # the datagrams may need fragmenting, or the device may lack the checksum offload that batches need
         else:
             return len(batch)
 
@@ -83,7 +83,8 @@ def send_batch(
 
 
 def _take_batch(packets: Iterable[bytes]) -> list[bytes]:
-    """Return the first packet and those after it that have the same size, up to one shorter packet or the limits."""
+    """Return the leading `packets` that can be sent as one batch, within _MAX_PACKETS and _MAX_BYTES. All have the size
+    of the first, except that the last may be shorter. The first is always included."""
     remaining = iter(packets)
     batch = [next(remaining)]
     size = len(batch[0])

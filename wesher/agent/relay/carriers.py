@@ -98,8 +98,9 @@ class _Carrier(asyncio.Protocol):
         self._pass_to_wireguard()
 
     def _pass_to_wireguard(self) -> None:
-        """Pass one turn's worth of the received packets to WireGuard, as far as the credit allows. While more may be
-        waiting, stop reading from the connection, so that no sender can make the buffer grow."""
+        """Pass up to _TURN_PACKETS received packets to WireGuard, but no more than `_credit`, the number that this
+        carrier may still deliver. While more may be waiting, stop reading from the connection, so that no sender can
+        make the buffer grow."""
         if self._stream is None:
             return
 
@@ -123,7 +124,7 @@ class _Carrier(asyncio.Protocol):
             self._stream.resume_reading()
         else:
             self._stream.pause_reading()
-            if self._credit:  # otherwise `promote` calls this again
+            if self._credit:  # without credit, wait until `_AcceptedCarrier.promote` grants more and calls this
                 self._loop.call_soon(self._pass_to_wireguard)
 
     def _admit(self, _packet: bytes) -> bool:
@@ -215,9 +216,9 @@ class _DialledCarrier(_Carrier):
         self._connect = connect
         self._on_lost = on_lost
         self._dialling: asyncio.Task[None] | None = None
-        self._waiting: deque[bytes] = deque(maxlen=_MAX_WAITING_PACKETS)
-        self._waits_until = -inf
-        self._has_received = False
+        self._waiting: deque[bytes] = deque(maxlen=_MAX_WAITING_PACKETS)  # packets to send once connected
+        self._dial_until = -inf  # then the waiting packets are dropped
+        self._has_received = False  # on the current connection
 
     def close(self) -> None:
         self._has_received = False
@@ -250,13 +251,13 @@ class _DialledCarrier(_Carrier):
             return
 
         self._waiting += packets
-        self._waits_until = monotonic() + GRACE_S
+        self._dial_until = monotonic() + GRACE_S
         if self._dialling is None or self._dialling.done():
             self._dialling = self._loop.create_task(self._dial())
 
     async def _dial(self) -> None:
         """Keep trying to connect until the waiting packets have been sent, or have waited too long and are dropped."""
-        while self._waiting and monotonic() < self._waits_until:
+        while self._waiting and monotonic() < self._dial_until:
             with suppress(OSError):
                 async with asyncio.timeout(_DIAL_TIMEOUT_S):
                     await self._connect(lambda: self, self.remote)

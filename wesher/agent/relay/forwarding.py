@@ -74,8 +74,12 @@ class PacketRelay:
         replaced = self._by_address if instead_of is None else instead_of
         affected = {*keys, *replaced}
 
-        # A client is gone if its address has no key any more, or another one.
-        gone = {address for address in affected if self.get_client_key(address) not in (None, keys.get(address))}
+        # A client is gone if `keys` has no key for its address, or a different one.
+        gone = set()
+        for address in affected:
+            former_key = self.get_client_key(address)
+            if former_key is not None and former_key != keys.get(address):
+                gone.add(address)
         for address in gone:
             client = self._by_address.pop(address)
             self._by_key.pop(client.key, None)
@@ -119,7 +123,7 @@ class PacketRelay:
         if kind == _INITIATION:
             receiver = self._find_by_mac1(data, sender, now)
         elif kind == _RESPONSE:
-            receiver = self._find_by_index(data[8:12])
+            receiver = self._find_by_index(data[8:12])  # the receiver's session index comes after the sender's
         else:
             receiver = self._find_by_index(data[4:8])
 
@@ -135,10 +139,11 @@ class PacketRelay:
         If two initiations cross, each end answers the other's and abandons its own, and WireGuard only retries after
         5 s. That is likely when both ends move to this relay at once, so the second one is dropped."""
         is_initiation = data[:4] == _INITIATION
+        # `called_at` has the times of the unanswered initiations *to* a client, by their sender's key.
         is_crossing = is_initiation and now < sender.called_at.get(receiver.key, -inf) + _CROSSING_S
         if is_crossing:
             return False
-        if not self._add_index(data[4:8], sender, now):
+        if not self._add_index(data[4:8], sender, now):  # the session index that the sender has chosen
             return False
 
         # Remember an initiation until it is answered, or too old to cross another.
@@ -221,13 +226,14 @@ class _SharedLimit:
 
     def take(self, client: _Client, number: int, now: float) -> bool:
         """Take `number` tokens for `client` if it may have them now, and return whether it got them."""
-        if int(now) != int(self._updated_at):
+        if int(now) != int(self._updated_at):  # a new second has begun
             self._used_before = self._used
             self._used = Counter()
         refill = (now - self._updated_at) * self._per_second
         self._left = min(self._burst, self._left + refill)
         self._updated_at = now
 
+        # A client that has used over a third of the rate, in this second or the last, must leave half of the burst.
         used = self._used[client]
         is_greedy = max(used, self._used_before[client]) > self._per_second / 3
         needed = number + self._burst / 2 if is_greedy else number

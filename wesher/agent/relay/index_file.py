@@ -35,7 +35,8 @@ class RelayIndexFile:
         self._changed = asyncio.Event()
 
     def load(self) -> list[Index]:
-        """Return the indexes that have not expired, oldest first, or none if the file cannot be read."""
+        """Return the indexes that have not expired, oldest first, or none if the file cannot be read. Also note each
+        record's expiry and position in `_slots`, so that `add` can overwrite the expired ones."""
         try:
             with open(self._path, "rb", opener=_open_fd_nofollow) as file:
                 content = file.read(_MAX_RECORDS * _RECORD.size) or b""
