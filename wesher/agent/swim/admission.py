@@ -51,12 +51,13 @@ class AdmissionControl:
     ) -> None:
         self.is_transient = is_transient
         self._members = members
-        self._seniority = seniority
+        self._get_seniority = seniority
         self._max_names = max_names
 
         self._name_by_ip: dict[IPv4Address | IPv6Address, str] = {}  # the member that has answered there first
         self._unanswered_names: dict[str, None] = {}  # an ordered set, the oldest first
 
+        # The last ranking, which is reused for RANKING_INTERVAL_S.
         self._seniority_by_name: Mapping[str, int] = {}
         self._eviction_candidates: list[Member] = []
         self._ranked_at = -inf
@@ -95,7 +96,7 @@ class AdmissionControl:
 
     def rank_members(self) -> list[Member]:
         """Return all members, best rank first, after reloading seniority and pruning removed members' addresses."""
-        self._seniority_by_name = self._seniority()
+        self._seniority_by_name = self._get_seniority()
         self._name_by_ip = {ip: name for ip, name in self._name_by_ip.items() if self._members.get(name) is not None}
         return sorted(self._members, key=self._rank)
 

@@ -135,8 +135,10 @@ class Door:
         return bool(letter.chain) and not self.authority.has_statement(letter.chain[-1])
 
     def _admit(self, plain: bytes, request_nonce: bytes, may_check: Callable[[], bool] = lambda: True) -> Letter | None:
-        """Return the message in `plain` if it counts as a member's, or else None. `may_check` is asked before the
-        signatures of an unknown certificate are checked."""
+        """Return the message in the decrypted bytes `plain` if it counts as a member's, or else None.
+
+        `request_nonce` is the nonce of the request that the message must answer, or empty if it isn't an answer. An
+        unknown certificate costs a signature check, and is refused unchecked if `may_check` returns False."""
         authority = self.authority
         if not plain or plain[0] not in _OWN_TYPES:  # an ordinary memberlist message
             return Letter(plain) if authority.admits_unsigned else None

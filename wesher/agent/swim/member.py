@@ -87,20 +87,22 @@ class Identity:
     ) -> bool:
         """Return whether a ping is meant for a former address of this node, where it must no longer answer.
 
-        The ping came from `source_ip`, and arrived at this host's address `local_ip`. A ping without source fields has
-        taken a detour (address_book.py), so it is valid at the host's current addresses, advertised or not."""
+        The ping came from `source_ip`, and arrived at this host's address `local_ip` (None if unknown). A *detour* is a
+        ping that was deliberately sent to an address that this node doesn't advertise (address_book.py). It may be
+        answered at any of the host's current addresses."""
         if not ping.node:
-            return False  # it is for whoever is there
-        is_detour = not ping.source_node
+            return False  # it names no receiver, so it is for whoever is there
+        is_detour = not ping.source_node  # senders mark a detour by leaving out the source fields
         if is_detour and self._is_alternate_version(local_ip):
             return False  # the alternate address may be translated, so it can arrive at any address of that version
         if local_ip is None or local_ip != self.local_ip:
             return self.is_former_ip(local_ip)
 
-        # The ping has arrived at the local address, which this node may have advertised before. If a cloud translates
-        # the new address, pings for that arrive here too, but those come from outside.
+        # The ping has arrived at `self.local_ip`, which this node doesn't advertise now, but may have before.
         if is_detour:
             return False
+        # Unless the node is hidden, a cloud translates its advertised address to this one, so pings for both arrive
+        # here. Those for the advertised address come from outside the private network.
         is_from_inside = source_ip is not None and source_ip.is_private
         return self.is_hidden or (self.is_moving and is_from_inside)
 

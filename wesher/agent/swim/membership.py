@@ -154,12 +154,14 @@ class Membership:
             self.add_local_node(meta, self._next_incarnation(), now)
             return
 
-        if self._address_change.begin(now):
+        is_new_change = self._address_change.begin(now)
+        if is_new_change:
             self._mark_self_left(self.me.incarnation, now)
-        else:  # a change is in progress already, and this address needs a higher incarnation than was sent for that
+        else:  # the change in progress has already sent the next incarnation, so this address needs a higher one
             self._members.put(replace(self.me, incarnation=self._next_incarnation()))
         self._members.put(replace(self.me, meta=meta))
 
+        # The host may still hold the old address, so ignore pings for that for a while (`is_for_former_address`).
         if self._identity.local_ip is not None:
             self._identity.is_moving = True
             self._address_change.over_at = now + MOVE_S
@@ -191,7 +193,7 @@ class Membership:
                 self._store_and_broadcast(message, today)
             case ForgetDecision.APPLY:
                 is_new = self._store_and_broadcast(message, today)
-                if is_new or known is not None:
+                if is_new or known is not None:  # a member in the table goes even if the message wasn't stored
                     self._forget(message)
             case _:
                 pass
@@ -294,10 +296,10 @@ class Membership:
         for name in self._name_takeovers.take_due(now):
             self._probe_name_holder(name, now)
 
-        if now >= self._address_change.announce_at:
+        if now >= self._address_change.announce_at:  # the leave has spread, so announce the new address
             self._address_change.end()
             self.add_local_node(self.me.meta, self._next_incarnation(), now)
-        elif now >= self._address_change.over_at:
+        elif now >= self._address_change.over_at:  # members have stopped checking the former address
             self._address_change.over_at = inf
             self._identity.is_moving = False
         elif now >= self._address_change.resend_at:
@@ -325,7 +327,8 @@ class Membership:
         known = self._members.get(message.node)
         is_self = message.node == self._identity.name
         ended_incarnation = self._get_ended_incarnation(message.node, now)
-        # A certificate ties the name to the known member's key, so no other node can be holding it.
+        # Is the message about the known member itself, in a mesh with certificates? Its certificate ties the name to
+        # its key, so no other node can hold that name, and the address in the table needs no probe.
         is_certified = (
             self._requires_certificates and known is not None and self._is_same_node(known.meta, message.meta)
         )
@@ -413,15 +416,17 @@ class Membership:
         known = self._members.get(message.node)
         ended_incarnation = self._get_ended_incarnation(message.node, now)
         if known is None and ended_incarnation >= message.incarnation:
-            # Make it refute its death. It is told at `source`, because its advertised address may be out of reach, and
-            # again in the next push/pull, because UDP may be blocked.
+            # The member has been forgotten, and needs a higher incarnation to return, so make it refute its death. Tell
+            # it at `source`, because its advertised address may be out of reach, and again in the next push/pull,
+            # because UDP may be blocked.
             member = Member.from_alive(message, now)
             to = self._outbox.address(member)._replace(endpoint=source)
             self._outbox.send_exactly(to, Suspect(ended_incarnation, message.node, self._identity.name))
             self._outbox.add_to_next_join(source, replace(member, incarnation=ended_incarnation, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
-            # It has answered at its old address, so accept its new one without a probe. That would never find the old
-            # one silent, because a server keeps its private address when it learns its public one.
+            # The member itself has answered at the address in the table, so accept any new address in `message` without
+            # probing the old one. The probe might never fail: a server that has learned its public address still
+            # answers at its private one.
             self._on_alive(message, now, is_holder_gone=True)
 
     def recall_requester(self, request: PushPull, now: float) -> Member | None:
@@ -612,12 +617,14 @@ class Membership:
             return
         self._outbox.send_only(Member.from_alive(message, now), reply)
 
-        # A member that this node has forgotten has no tunnel here, so the reply may not reach it. If others still think
-        # it alive, they will pass a suspicion on to it. With certificates, an incarnation that differs from the reply's
-        # may be current too, because `reply` may stem from a forged message.
+        # The member may still be running with the announced incarnation if that is the last one known here. With
+        # certificates, any incarnation counts, because the one in `reply` may stem from a forged message.
         may_be_current = message.incarnation == reply.incarnation or self._requires_certificates
         is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
         is_forgotten = self._members.get(message.node) is None
+
+        # This node has no tunnel to a forgotten member, so the reply may not arrive. Also send a suspicion to another
+        # member, the messenger. Those that still think the forgotten one alive will pass the suspicion on to it.
         if is_forgotten and (may_be_current or is_hidden):
             messenger = self._choose_messenger(source)
             if messenger is not None:
