@@ -125,6 +125,7 @@ def put_causes_first(problems: Iterable[str], *, is_alone: bool) -> list[str]:
     """
     faults = {problem: read_fault(problem).fault for problem in problems}
     is_cut_off = is_alone or Fault.NO_PUBLIC_MEMBER in faults.values()
+    # _EXCLUSIONS always keep a node out. _REASONS_FOR_ISOLATION adds faults that are only to blame if it is cut off.
     possible_causes = _REASONS_FOR_ISOLATION if is_cut_off else _EXCLUSIONS
 
     causes = [problem for problem, fault in faults.items() if fault in possible_causes]

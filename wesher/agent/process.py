@@ -206,7 +206,8 @@ async def _open_session_unless_stopped(
 ) -> HelperSession | None:
     """Open the session with the helper, or return None if a signal stops this process first.
 
-    Only a separate helper that keeps running is abandoned like this. Any other is always waited for.
+    A signal only cuts the wait short if the helper runs separately from this agent, and isn't stopping too. In all
+    other cases, the session is opened regardless.
     """
     opening = asyncio.create_task(open_session(config, saved, helper))
     stopping = asyncio.create_task(signals.stop_requested.wait())
@@ -249,10 +250,10 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
 
     worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")
     # Start the thread now: after Landlock, which it inherits, and before new threads are forbidden.
-    worker.submit(int).result()
+    worker.submit(int).result()  # `int` is just a job that does nothing
     asyncio.get_running_loop().set_default_executor(worker)
 
-    if sandbox.program is not None:
+    if sandbox.program is not None:  # there is a seccomp filter to install
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
         _limit_file_size()
     remarks.append(sandbox.restrict_calls())

@@ -156,6 +156,7 @@ async def _run_health_check(route: Route) -> bool:
     family = socket.AF_INET if route.network.version == 4 else socket.AF_INET6
     with socket.socket(family, socket.SOCK_STREAM) as sock:
         sock.setblocking(False)
+        # Delay the handshake's last ACK, and close with a reset, so that the host's service never sees a connection.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
 
