@@ -93,9 +93,13 @@ class NameTakeovers:
         return names
 
     def on_holder_answered(self, name: str, now: float, *, is_current: bool = True) -> Alive | None:
-        """Record that the holder still answers. If that settles a same-endpoint takeover, remove and return its
-        announcement. Otherwise schedule another probe, or drop the takeover if it has expired, and return None.
-        `is_current` means that the probe gave the holder a chance to refute its latest leave or death."""
+        """Record that the member that holds `name` has answered a probe of its old address.
+
+        A takeover for the same endpoint is accepted after REQUIRED_ANSWERS: remove it, and return its announcement.
+        In any other case, return None, and schedule another probe or drop a takeover that would expire before then.
+
+        An answer is counted only if `is_current`: the probe carried the holder's latest leave or death, so the holder
+        has had the chance to refute it."""
         takeover = self._takeovers.get(name)
         if takeover is None:
             return None

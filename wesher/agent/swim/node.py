@@ -556,7 +556,7 @@ class Node:
                     self._on_stranger_datagram(plain, source, now, local_ip)
                     return True
                 if self._door.is_news(letter):
-                    self._events.append(StatementsReceived(letter.chain[-1:]))
+                    self._events.append(StatementsReceived(letter.chain[-1:]))  # the one that an owner has signed
                 plain = letter.message
                 gossip_key = letter.gossip_key
             packet = decode_packet(plain)
@@ -578,13 +578,14 @@ class Node:
     def _on_packet_messages(
         self, messages: Sequence[Message], sender: Correspondent, now: float, local_ip: IPv4Address | IPv6Address | None
     ) -> None:
-        """Handle the messages of a member's packet, within MAX_PINGS_PER_PACKET and MAX_UNSIGNED_NODES."""
-        # Only the answer to a running probe counts, because a stranger can replay old ones. Handling the ack ends that
-        # probe, so this has to be checked first.
+        """Handle the messages of a member's packet. Skip any pings beyond MAX_PINGS_PER_PACKET, and stop once
+        MAX_UNSIGNED_NODES of its announcements have been refused as not signed."""
+        # A hidden node learns from the answer to its ping that a member has restarted. The ack must be one that a probe
+        # is waiting for, because a stranger can replay old ones. Check that now, since handling the ack ends the probe.
         is_answer_to_hidden_node = self.identity.is_hidden and self._has_awaited_ack(messages)
 
         pings = 0
-        unsigned_before = self.counters["not signed"]
+        unsigned_before = self.counters["not signed"]  # `Membership` counts each announcement that it refuses
         for message in messages:
             if self.counters["not signed"] - unsigned_before >= MAX_UNSIGNED_NODES:
                 break
@@ -691,7 +692,7 @@ class Node:
             case Dead():
                 self._on_dead_message(message, sender, now)
             case Ping() if self.identity.is_for_former_address(message, source.ip, local_ip):
-                self.counters["ping where nobody lives"] += 1
+                self.counters["ping where nobody lives"] += 1  # this node has moved, and must not answer there
             case Ping():
                 self._prober.on_ping(message, sender, now)
             case IndirectPing():
@@ -715,7 +716,8 @@ class Node:
             self._outbox.send_only(sender, self.me.as_alive())
 
     def _on_extension_messages(self, data: bytes, now: float, max_count: int = MAX_EXTENSION_MESSAGES) -> None:
-        """Apply forget messages, and report key records and statements as events. Count and drop a bad payload."""
+        """Apply the forget messages in `data`, and report its key records and statements as events. Drop all of it if
+        it is malformed or has more than `max_count` messages. The counters call such a message a word."""
         try:
             messages = decode_extensions(data)
         except WireError as error:
@@ -906,7 +908,7 @@ class Node:
 
         for member in self._members.sample(self.config.gossip_nodes, may_listen):
             has_sent = self._outbox.gossip(member)
-            if not has_sent:
+            if not has_sent:  # no queued messages are left
                 return
 
     def _gossip_to_one_that_left(self, since: float) -> None:

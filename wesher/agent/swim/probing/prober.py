@@ -195,9 +195,11 @@ class Prober:
     def _record_ack(self, probe: Probe, ack: Ack, source: Endpoint, now: float) -> None:
         """Record what an ack shows about the probed member: its round trip, its cluster key, whether it answers
         directly, and whether it is idle."""
-        is_in_time = probe.indirect_ping_at < inf  # no intermediary has been asked yet
+        # An ack is in time if no intermediary has been asked yet. Asking them sets `indirect_ping_at` to infinity.
+        is_in_time = probe.indirect_ping_at < inf
         is_from_member = is_in_time or self._is_from_member(probe.name, source)
-        # A hidden member's ack comes from its router's address, but it has a payload, which intermediaries drop.
+        # A hidden member's ack comes from its router's address, so the source doesn't show that it is direct. A payload
+        # does, because intermediaries forward acks without one.
         is_direct = is_from_member or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
 
         if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
@@ -208,8 +210,8 @@ class Prober:
         self._record_for_admission(probe, answered=is_from_member)
 
         self._schedule.on_ack(probe.name, is_idle=is_in_time and ack.payload == IDLE_PAYLOAD)
-        is_in_turn = probe.purpose is ProbePurpose.ROUND_ROBIN
-        if is_in_time and is_in_turn and not self._has_detour(probe.name):
+        is_round_robin = probe.purpose is ProbePurpose.ROUND_ROBIN
+        if is_in_time and is_round_robin and not self._has_detour(probe.name):
             self._schedule.on_answered(probe.name, now)
 
     def is_awaited(self, seq_no: int) -> bool:
@@ -267,6 +269,7 @@ class Prober:
         lag = self.get_lag(member.name)
         indirect_ping_at = now + self._config.probe_timeout + lag
         if purpose.is_regular:
+            # After a failed probe, the real lag may exceed the measured one. Only the deadline allows for that.
             lag = max(lag, self.round_trips.get_possible_lag(member.name))
         deadline += _ROUND_TRIPS_PER_PROBE * lag
 
@@ -386,7 +389,7 @@ class Prober:
             self._counters["ping for another"] += 1
             return
 
-        payload = b""
+        payload = b""  # in which a hidden node tells a public member whether it is idle
         if self._identity.is_hidden and ping.source_addr:  # only a public member's ping has a source address
             payload = self._schedule.on_pinged(ping.source_node, now)
         ack = Ack(ping.seq_no, payload)
@@ -421,23 +424,24 @@ class Prober:
         self._outbox.send_unsealed(to, encode(Ack(ping.seq_no)))
 
     def _take_news_for_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
-        """Return the message, if any, to add to the ack for a hidden member that this node doesn't know as alive or
-        can't reach. While its tunnels are down, only the answer to its own ping gets through to it."""
+        """Return the message, if any, to add to the ack for `ping`. There is one if the sender is a hidden member that
+        this node doesn't know as alive, or can't reach. While such a member's tunnels are down, nothing gets through to
+        it except the answer to its own ping."""
         name = ping.source_node
         is_from_hidden = name and not ping.source_addr  # see `Identity.get_source_fields`
         if not is_from_hidden:
             return []
 
-        # A member that only others can reach must reopen its tunnel to this node. It is told so only at this exact
-        # count, because there is nothing it can do about a closed port.
+        # A member that keeps missing this node's direct pings must reopen its tunnel to this node. It is told so only
+        # at this exact count: if the misses go on, the cause may be a closed port, which it can do nothing about.
         has_become_unreachable = self.missed_pings[name] == MAX_MISSED_PINGS
         known = self._members.get(name)
         is_alive = known is not None and known.state is NodeState.ALIVE
         if is_alive and not has_become_unreachable:
             return []
 
-        # Pings can be replayed, so the member's quota is small. Each address gets only one answer from it, so that an
-        # attacker cannot exhaust it.
+        # Pings can be replayed, so only a few of these answers go out per member and probe interval. Each source
+        # address gets just one, so that an attacker cannot use them all up.
         informed_ips = self._informed[name]
         if source.ip in informed_ips or len(informed_ips) >= MAX_INFORMED_ADDRESSES:
             return []

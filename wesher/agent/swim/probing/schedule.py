@@ -67,19 +67,19 @@ class ProbeSchedule:
         )
 
         # `_follow_table` resets these whenever the member table changes.
-        self._revision: object = None  # that of the table at the last reset
-        self._watchers: dict[str, Member] = {}  # the watcher of each hidden member
+        self._revision: object = None  # the table's revision at the last reset
+        self._watchers: dict[str, Member] = {}  # for each hidden member, the public one that probes it
         self._watched: list[Member] = []  # the members that this node watches
         self._has_several_watchers = False
         self._answered_at: dict[str, float] = {}  # when each member last answered in its turn
-        self._idle: set[str] = set()  # the members whose last ack said so
+        self._idle: set[str] = set()  # the members whose last ack said that they are idle
         self._rounds_begun = 0
-        self._pauses_through = 0  # the number of the last interval that this hidden node skips
+        self._last_paused_interval = 0  # the number of the last interval that this hidden node skips
 
-        self._number = 0  # of the current interval
+        self._interval_number = 0  # counts the probe intervals
         self._idle_pause_ends_at = -inf
         self._watched_at = -inf  # when a public member last pinged this hidden node
-        self._agreed_intervals = WATCH_INTERVALS  # between two probes by this node's watcher
+        self._agreed_intervals = WATCH_INTERVALS  # how many intervals apart this node's watcher is to probe it
 
     def take_turn(self, now: float, *, is_healthy: bool) -> tuple[Member | None, bool]:
         """Return the member whose turn it is, if it is to be probed, and whether a new round has begun."""
@@ -97,11 +97,13 @@ class ProbeSchedule:
         return self._take_public_turn(now)
 
     def _take_public_turn(self, now: float) -> tuple[Member | None, bool]:
-        """Take a public node's turn, which passes over resting members. If it finds no other, it probes a resting one
-        after all, unless that one is idle and this node has no news."""
+        """Do `take_turn` for a public node: return the member to probe, if any, and whether a new round has begun.
+
+        Resting members, whose probes are left to their watchers, are skipped. If all members are resting, one is probed
+        after all, unless it is idle and this node has no news for it."""
         own_name = self._identity.name
         member, is_new_round = self._members.next_probe(own_name)
-        # Each watched member can come up twice in a row: at the end of one round, and at the start of the next.
+        # Only watched members rest. Each may have to be skipped twice: at the end of a round, and again in the next.
         for _ in range(2 * len(self._watchers)):
             if member is None or not self._is_resting(member, now):
                 break
@@ -114,8 +116,10 @@ class ProbeSchedule:
         return member, is_new_round
 
     def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
-        """Take a hidden node's turn, which probes nobody during a pause, or if the next member is resting."""
-        if self._number <= self._pauses_through or self._is_in_idle_pause(now):
+        """Do `take_turn` for a hidden node: return the member to probe, if any, and whether a new round has begun.
+
+        Nobody is probed during a pause, or if the next member is resting, which leaves its probes to its watcher."""
+        if self._interval_number <= self._last_paused_interval or self._is_in_idle_pause(now):
             return None, False
 
         member, is_new_round = self._members.next_probe(self._identity.name)
@@ -125,9 +129,9 @@ class ProbeSchedule:
             return None, is_new_round
 
         self._idle_pause_ends_at = now + IDLE_PAUSE_S
-        # Public members probe each other, so this node can pause after one that has answered before.
+        # Pause after probing a public member that has answered before, if there are other public members to probe it.
         if self._has_several_watchers and member.name in self._answered_at and not self._is_hidden(member):
-            self._pauses_through = self._number + PAUSE_INTERVALS
+            self._last_paused_interval = self._interval_number + PAUSE_INTERVALS
         return member, is_new_round
 
     def _is_in_idle_pause(self, now: float) -> bool:
@@ -138,13 +142,15 @@ class ProbeSchedule:
     def take_watched(self, now: float) -> list[Member]:
         """Return this interval's share of the members that this node watches. Call this once per interval."""
         self._follow_table()
-        self._number += 1
+        self._interval_number += 1
         idle_names = () if self.idleness.is_alert(now) else self._idle  # an alert watcher keeps its usual pace
 
         due = []
         for position, member in enumerate(self._watched):
             intervals = self._get_watch_intervals(is_idle=member.name in idle_names)
-            if (self._number - position) % intervals == 0:  # the position spreads the members over the intervals
+            if (
+                self._interval_number - position
+            ) % intervals == 0:  # the position spreads the members over the intervals
                 due.append(member)
         return due
 
@@ -210,7 +216,7 @@ class ProbeSchedule:
             return
         self._revision = self._members.revision
         self._answered_at = {}
-        self._pauses_through = 0
+        self._last_paused_interval = 0
         self._idle = set()
         self._rounds_begun = 0
         self.idleness.expect_news()

@@ -211,7 +211,9 @@ class Streams:
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
-        exchange.is_request_sent = exchange.probe is None  # the outcome of a probe's ping is never reported
+        # This flag only serves to report a result, and no result is reported for a probe's ping.
+        exchange.is_request_sent = exchange.probe is None
+
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             exchange.deadline = now + ADDRESS_CHECK_TIMEOUT_S
         elif isinstance(exchange.report_request, AddressRequest):
@@ -275,9 +277,10 @@ class Streams:
     # --- answers to this node's requests
 
     def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
-        """Take a member's answer or a door's, and finish the exchange or repeat it. Raise WireError if the answer is
-        malformed."""
-        # Any stranger can order an address check, so its answer mustn't be a way to have signatures checked.
+        """Handle the decrypted answer to this node's request, and return what `Node` must merge or report. It comes
+        from a member, or from a door that takes this node for a stranger. Raise WireError if it is malformed."""
+        # A door's answer has signatures to verify. Any stranger can make this node run an address check, so an address
+        # check never accepts such an answer.
         if is_door_answer(plain) and exchange.purpose is not StreamPurpose.ADDRESS_CHECK:
             return self._on_door_answer(stream, exchange, plain, now)
         if self._door is None:
@@ -290,7 +293,7 @@ class Streams:
         exchange.chain = letter.chain
         results: list[StreamResult] = []
         if self._door.is_news(letter):
-            results.append(StatementsReceived(letter.chain[-1:]))
+            results.append(StatementsReceived(letter.chain[-1:]))  # the one that an owner has signed
         results += self._on_answer(stream, exchange, exchange.reader.decode(letter.message), now)
         return results
 
@@ -304,9 +307,10 @@ class Streams:
         return [statements, *self._repeat_after_door(self._door, stream, exchange, answer, now)]
 
     def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float) -> list[StreamResult]:
-        """Finish the exchange with its answer `message`, and return what `Node` must merge or report. If the answer to
-        a push/pull shows that the members or the revocations differ, start a full push/pull instead of reporting this
-        one."""
+        """Finish the exchange with its answer `message`, and return what `Node` must merge or report.
+
+        A push/pull may have sent only digests of the members or the revocations. If the answer shows that the other
+        node's differ, start a full push/pull, whose result will be reported in place of this one's."""
         failure = _handle_reply(exchange, message)
         if failure or not isinstance(message, PushPull):
             return self._finish(stream, failure)
@@ -331,8 +335,10 @@ class Streams:
     def _on_unsealed_answer(
         self, stream: int, exchange: ActiveStream, message: StreamMessage | None, now: float
     ) -> list[StreamResult]:
-        """Handle an answer that the door hasn't admitted. Accept only an error, or the answer to an address request or
-        address check that had no envelope either. `message` is None if it is too long or invalid."""
+        """Finish an exchange whose answer came without a valid envelope, so that its sender is unproven.
+
+        Two kinds of answer are accepted all the same: an error, and the answer to an address request or address check
+        that was itself sent without an envelope. `message` is None if the answer is too long or invalid."""
         was_sent_bare = not exchange.gossip_key and not exchange.is_knock
         may_be_unsealed = isinstance(exchange.report_request, AddressRequest) and was_sent_bare
         match message:
@@ -348,17 +354,19 @@ class Streams:
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
     ) -> list[StreamResult]:
-        """Repeat a request that got the door's `answer`, in an envelope for the node that has answered. If this node
-        has no certificate, knock instead, which may bring it one. If neither can help, finish with a failure."""
+        """Dial again after the other node's door has answered in place of serving the request. Return an empty list if
+        the second attempt has started, and otherwise finish the exchange with a failure."""
         authority = door.authority
         responder_key = authority.authenticate(answer.chain)  # None unless its certificate is valid
         if responder_key is not None and responder_key == authority.authenticate(authority.chain):
             return self._finish(stream, TurnedAway.SAME_KEY)
 
         if authority.chain:
+            # This node has a certificate. Seal the request for the responder's key, if that is valid and untried.
             is_worth_repeating = responder_key not in (None, exchange.gossip_key)
             next_gossip_key = responder_key
         else:
+            # This node has no certificate. A knock may bring it one, unless that was just tried.
             is_worth_repeating = not exchange.is_knock
             next_gossip_key = None
 
@@ -439,7 +447,8 @@ class Streams:
         if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
 
-        # A success, a door's refusal and a rate limit all show that the two nodes can read each other's messages.
+        # A request that was sent and then failed counts as unreadable, unless a door or a rate limit refused it. Such a
+        # refusal shows that the two nodes can read each other's messages.
         is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
         if exchange.is_request_sent and not is_understood:
             is_unreadable = True

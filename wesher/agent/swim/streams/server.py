@@ -59,8 +59,10 @@ ADDRESS_CHECK_TIMEOUT_S: Final = 1.2
 """Seconds within which a node must accept a connection, and again to answer. The kernel retransmits after 1 s."""
 
 MAX_ADDRESS_CHECKS: Final = 64
-"""The limit on concurrent address checks, which any member may request. One address may use only an eighth of them, or
-a stranger could exhaust them by replaying a request."""
+"""The limit on concurrent address checks, which any member may request."""
+
+MAX_CHECKS_PER_ADDRESS: Final = MAX_ADDRESS_CHECKS // 8
+"""One address's share of those checks. Without this limit, a stranger could exhaust them by replaying a request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,14 +119,15 @@ class StreamServer:
         exchange.request_nonce = letter.nonce
         results: list[ServerResult] = []
         if self._door.is_news(letter):
-            results.append(StatementsReceived(letter.chain[-1:]))
+            results.append(StatementsReceived(letter.chain[-1:]))  # the one that an owner has signed
         results += self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)
         return results
 
     def _on_request(
         self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float
     ) -> list[ServerResult]:
-        """Answer a member's request, now or once the agent is ready, and return what `Node` must merge or report."""
+        """Answer a member's request, and return what `Node` must merge or report. The answer is put off if the agent
+        has to supply a report for it, or wants to merge the push/pull first (`set_reply_deferred`)."""
         self._identity.record_reached_at(exchange.local_ip)
         if not isinstance(message, PushPull):
             self._serve(stream, exchange, message)
@@ -134,10 +137,10 @@ class StreamServer:
         if request is not None:  # a view query, whose answer waits for the report
             request = self._await_report(exchange, request, now)
             if isinstance(request, AddressRequest):
-                return [ReportRequested(request)]
+                return [ReportRequested(request)]  # without `message`, which is therefore not merged
             return [message, ReportRequested(request)]
 
-        exchange.gone = self._recall_requester(message, now)
+        exchange.gone = self._recall_requester(message, now)  # `_serve` adds this to the answer
         if message.nodes and self._is_reply_deferred:
             exchange.deferred_request = message
             exchange.deadline = now + DEFERRED_REPLY_DELAY_S
@@ -285,14 +288,16 @@ class StreamServer:
             self._close(stream)
 
     def _start_address_check(self, request: AddressRequest, served: ActiveStream, now: float) -> None:
-        """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
-        to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an envelope,
-        or whoever has forwarded its request could answer in its place."""
+        """Test whether the requester accepts connections: dial its source address and ping it there, unless too many
+        checks are running. `served` is the stream on which the request came.
+
+        An answer to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an
+        envelope, because otherwise whoever has forwarded its request could answer in its place."""
         if request.source is None:
             return
         to = Endpoint(request.source, self._identity.port)
         targets = self._stream_table.list_address_check_targets()
-        if len(targets) >= MAX_ADDRESS_CHECKS or targets.count(to) >= MAX_ADDRESS_CHECKS // 8:
+        if len(targets) >= MAX_ADDRESS_CHECKS or targets.count(to) >= MAX_CHECKS_PER_ADDRESS:
             return
 
         stream = self._stream_table.dial(
