@@ -70,24 +70,25 @@ class AddressConflictResolver:
     async def run(self) -> None:
         """Check the claims after each membership change, and move if necessary. Raises HelperGone."""
         while True:
-            must_retry = bool(self.problem) or self._is_misplaced
+            must_retry = bool(self.problem) or self._is_at_unsigned_address
             await wait_for_event(self._changed, RETRY_INTERVAL_S if must_retry else None)
             self._changed.clear()
 
+            # If there is a conflict and an address to move to, wait first: the conflict may resolve itself.
             if self._find_rival() is not None and self._list_free_attempts():
                 await asyncio.sleep(self._backoff.get_delay(monotonic()))
 
-            rival = self._find_rival()  # again, because the conflict may have resolved itself meanwhile
+            rival = self._find_rival()
             if rival is not None:
                 await self._give_way_to(rival)
             else:
                 self.problem = ""
-                if self._is_misplaced:
+                if self._is_at_unsigned_address:
                     await self._move_to_signed_address()
             await asyncio.sleep(MIN_CHECK_INTERVAL_S)
 
     @property
-    def _is_misplaced(self) -> bool:
+    def _is_at_unsigned_address(self) -> bool:
         """Whether this node has certificates, but none for its current address."""
         ownership = self._local_node.ownership
         return bool(ownership.signed_addresses) and not ownership.chain
@@ -101,8 +102,9 @@ class AddressConflictResolver:
         return ownership.find_address_holder() or find_better_claimant(members, policy, session.claim)
 
     def _list_free_attempts(self) -> list[int]:
-        """Return the attempts whose addresses no known member has, or none if `--address` fixes the address. For an
-        approved node, only the addresses in its certificates count."""
+        """Return the addresses that this node could move to, the best first, each as its attempt (the number from which
+        it is derived). There are none if `--address` fixes the address, and an approved node can only move to an
+        address in one of its certificates."""
         session = self._local_node.session
         if session.claim.attempt == PINNED_ATTEMPT:
             return []
@@ -110,7 +112,7 @@ class AddressConflictResolver:
         net = session.pinned.own_range
         name = session.pinned.node_name
         taken = self._list_taken_addresses()
-        absent = self._known_nodes.get_overlay_addrs()
+        absent = self._known_nodes.get_overlay_addrs()  # these are tried later, because their nodes may come back
         attempts = find_free_attempts(net, name, session.claim.attempt, taken, absent, self._own_subnets)
 
         signed_addresses = self._local_node.ownership.signed_addresses

@@ -46,11 +46,13 @@ def schedule_first_packets(
     is_working: Callable[[bytes], bool] = lambda _: False,
 ) -> None:
     """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions. The
-    delays grow with `peer_count`, the total number of peers. `is_working` takes a public key."""
+    delays grow with `peer_count`, the total number of peers. A peer is skipped if, when its packet is due,
+    `is_working` returns True for its public key."""
 
     def send(peer: Peer) -> None:
         if not is_working(peer.public_key):  # a needless packet and its answer would count as demand for a direct path
-            send_into_tunnel(peer.overlay_addr, local_node.session.address)  # which may have changed meanwhile
+            own_addr = local_node.session.address  # read only now, because this node may have moved during the delay
+            send_into_tunnel(peer.overlay_addr, own_addr)
 
     loop = asyncio.get_running_loop()
     own_key = local_node.session.pinned.public_key
@@ -60,7 +62,7 @@ def schedule_first_packets(
 
     for peer in reset_peers:
         max_jitter_s = 0.0
-        if peer.relay_port:
+        if peer.relay_port:  # when a relay fails, many peers move to the next one at once
             max_jitter_s = min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S)
         loop.call_later(_draw_delay(own_key, peer, max_jitter_s), send, peer)
 

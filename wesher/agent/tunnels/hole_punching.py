@@ -67,7 +67,7 @@ class _Pair:
     offer_at: float = -inf  # when a busy tunnel next starts a negotiation
     round_trip_s: float = 2 * _UNKNOWN_ROUND_TRIP_S  # through the relay
     task: asyncio.Task[None] | None = None
-    attempt_over: asyncio.Event | None = None  # present during an attempt
+    attempt_ended: asyncio.Event | None = None  # None unless an attempt is running
     relay: Endpoint | None = None  # the one that the current attempt uses
 
     # What has arrived during the current task. Each arrival sets `changed`.
@@ -78,9 +78,9 @@ class _Pair:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end_attempt(self) -> None:
-        if self.attempt_over is not None:
-            self.attempt_over.set()
-        self.attempt_over = None
+        if self.attempt_ended is not None:
+            self.attempt_ended.set()
+        self.attempt_ended = None
         self.relay = None
         self.located = None
         self.peer_offer = None
@@ -131,19 +131,20 @@ class HolePuncher:
         pairs = [pair for pair in self._pairs.values() if pair.name == name]
         for pair in pairs:
             self._start(pair)
-            if pair.attempt_over is not None:
-                await pair.attempt_over.wait()
+            if pair.attempt_ended is not None:
+                await pair.attempt_ended.wait()
 
     def explain(self) -> dict[str, tuple[RelayReason, float | None]]:
-        """Return for each hidden peer why it would be relayed, and the seconds until the next attempt is allowed. Those
-        are None if there is nothing to wait for."""
+        """Return for each hidden peer why it would be relayed, and the seconds until the next attempt is allowed, or
+        None if there is nothing to wait for."""
         now = monotonic()
         explanations: dict[str, tuple[RelayReason, float | None]] = {}
         for peer in self._path_monitor.hidden_peers.values():
             explanations[peer.name] = RelayReason.IDLE, None  # unless it has a pair already
 
         for pair in self._pairs.values():
-            reason = RelayReason.TRYING if pair.attempt_over else pair.reason
+            is_attempt_running = pair.attempt_ended is not None
+            reason = RelayReason.TRYING if is_attempt_running else pair.reason
             wait_s = pair.schedule.retry_at - now
             if wait_s > 0 and reason is not RelayReason.DECLINED:
                 explanations[pair.name] = reason, round(wait_s, 1)
@@ -223,7 +224,7 @@ class HolePuncher:
         if self._is_punched(pair):
             pair.task = asyncio.create_task(self._watch(pair))
         elif monotonic() >= pair.schedule.attempted_at + MIN_INTERVAL_S:
-            pair.attempt_over = asyncio.Event()
+            pair.attempt_ended = asyncio.Event()
             pair.peer_offer = None
             pair.task = asyncio.create_task(self._attempt(pair))
 
@@ -236,9 +237,11 @@ class HolePuncher:
             pair.reason = await self._punch(pair, outcome)
         elif outcome is not None:
             pair.reason = outcome
-        elif pair.reason is not RelayReason.LOST:  # no attempt is due yet, after a failure or a lost path
+        elif pair.reason is not RelayReason.LOST:
+            # No attempt is due yet. Unless a direct path was lost, that is because an earlier attempt has failed.
             pair.reason = RelayReason.FAILED
 
+        # Negotiate again after OFFER_INTERVAL_S, or earlier if the wait for the next attempt ends before that.
         now = monotonic()
         pair.offer_at = now + OFFER_INTERVAL_S
         if pair.schedule.retry_at > now:
@@ -259,10 +262,11 @@ class HolePuncher:
         pair.relay = relay
         if relay is None:
             return RelayReason.UNANSWERED
-        if self._path_monitor.is_carried(relay.ip):
+        if self._path_monitor.is_carried(relay.ip):  # this node reaches the relay over TCP
             self._send(pair.gossip, Offer(declines=True, is_over_tcp=True))
-            return RelayReason.IDLE  # for when UDP is back; until then, the status names the carrier
+            return RelayReason.IDLE  # shown once UDP works again; until then, the status shows the TCP connection
 
+        # Ask the relay which endpoint it sees this node's packets come from.
         if not await self._repeat(pair, [(relay, Locate())], is_answered=lambda: pair.located):
             return RelayReason.UNANSWERED
         return await self._exchange_offers(pair, relay)
@@ -276,7 +280,9 @@ class HolePuncher:
         if pair.peer_offer is None:
             return RelayReason.UNANSWERED
 
-        pair.round_trip_s = min((own_offer.round_trip_ms + pair.peer_offer.round_trip_ms) / 1000, MAX_PAUSE_S)
+        relayed_round_trip_ms = own_offer.round_trip_ms + pair.peer_offer.round_trip_ms  # each end's, to the relay
+        pair.round_trip_s = min(relayed_round_trip_ms / 1000, MAX_PAUSE_S)
+
         plan = pair.schedule.plan(own_offer, pair.peer_offer, monotonic())
         if isinstance(plan, Attempt) and not self._is_acceptable(plan.endpoint):
             plan = RelayReason.NO_ADDRESS
@@ -284,6 +290,7 @@ class HolePuncher:
             self._send(pair.gossip, own_offer)  # the peer may not have it yet
             return plan
 
+        # Once both ends are ready, the relay stops forwarding between them for `pause_s`, and signals the start.
         pair.signalled_at = None
         ready = Ready(pair.gossip.ip, pause_ms=round(plan.pause_s * 1000))
         messages: list[tuple[Endpoint, TraversalMessage]] = [(pair.gossip, own_offer), (relay, ready)]
@@ -298,19 +305,21 @@ class HolePuncher:
         assert pair.signalled_at is not None  # noqa: S101 - see _exchange_offers
         pair.schedule.attempted_at = pair.signalled_at
         punch_at = pair.signalled_at + attempt.delay_s
-        # Decided in advance, because a stall raises `setup_s`, and would then excuse itself.
+
+        # If the helper sets the endpoint too late, a failure is this host's own fault. Compute the limit beforehand,
+        # because a slow change raises `setup_s`, the helper's usual time, and would thus raise its own limit.
         late_at = punch_at + PROBING_S / 2 + 2 * self._path_monitor.setup_s
 
         await asyncio.sleep(punch_at - monotonic())
         await self._path_monitor.punch(pair.public_key, attempt.endpoint)
-        pair.is_heard = False  # only now, or a probe through the relay would vouch for any endpoint
+        pair.is_heard = False  # any probe so far may have come through the relay, and proves nothing about the endpoint
         is_late = monotonic() > late_at
 
-        while monotonic() < pair.signalled_at + attempt.pause_s:
+        while monotonic() < pair.signalled_at + attempt.pause_s:  # until the relay resumes forwarding
             self._send(pair.gossip, Probe(wants_answer=True))
             await asyncio.sleep(PUNCH_PROBE_INTERVAL_S)
 
-        # The last probes may have come through the relay, which has resumed by now.
+        # The relay has resumed, and may have delivered the last probes. So check WireGuard's endpoint as well.
         if pair.is_heard and await self._is_still_direct(pair):
             self.results["direct"] += 1
             return RelayReason.LOST
@@ -352,8 +361,8 @@ class HolePuncher:
         if pair.located is not None and is_nat_endpoint(pinned, *pair.located):
             endpoints[pair.located.ip.version] = pair.located
 
-        # A router that forwards WireGuard's port to a neighbour would lend it to our flow toward the peer, and from
-        # then on deliver to us what the peer sends to that neighbour. Behind such a router, only IPv6 is offered.
+        # Offer no IPv4 endpoint if this node's router forwards WireGuard's port to a neighbour. The router would use
+        # that port for this node's packets to the peer, and then deliver here what the peer sends to the neighbour.
         if 4 in endpoints and self._path_monitor.is_behind_forwarding_router(endpoints[4].ip):
             del endpoints[4]
 
@@ -417,7 +426,9 @@ class HolePuncher:
             return True
 
         after = await self._read_status(pair)
-        return after is None or after.rx_bytes != before.rx_bytes
+        if after is None:
+            return True  # WireGuard no longer has the peer, which the caller handles at its next reading
+        return after.rx_bytes != before.rx_bytes
 
     async def _fall_back(self, pair: _Pair) -> None:
         """Leave the direct path, and start a new session through a relay. WireGuard would take 5 s to repeat a lost

@@ -119,21 +119,22 @@ class PathMonitor:
             node.get_lag,
             node.estimate_round_trip,
         )
-        self._orders: list[Callable[[], None]] = []  # changes to `_paths` that wait for the next `choose`
+        self._queued_changes: list[Callable[[], None]] = []  # to `_paths`; the next `choose` makes them
 
         # The readings of WireGuard's counters.
         self._statuses: Mapping[bytes, PeerStatus] = {}
         self._checked_at = -inf
         self._reading_wanted_at = inf
 
-        self._has_read = asyncio.Event()  # these two are only ever set for an instant
+        # The first two are cleared as soon as they are set, so they wake only the tasks that are already waiting.
+        self._has_read = asyncio.Event()
         self._has_applied = asyncio.Event()
         self._changed = asyncio.Event()  # wakes `run`
 
         self._keepalives_sent_at = -inf
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
 
-        self._caught_up: set[str] = set()  # the relays that gossip reaches through a carrier
+        self._caught_up: set[str] = set()  # the relays over TCP that `_catch_up` has done its push/pull with
         self.carriers = Carriers(
             local_node,
             node.keyring,
@@ -169,12 +170,13 @@ class PathMonitor:
         now = monotonic()
         chosen = self._choose_paths(changes, rejected_names, now)
         next_opening_at = self._paths.get_next_opening(now)
-        if next_opening_at < inf:
+        if next_opening_at < inf:  # some tunnel has been put off until then
             asyncio.get_running_loop().call_later(next_opening_at - now, self._request_sync)
 
         carried = self._paths.list_carried()  # the tunnels over TCP, by public key
         self._catch_up([peer for peer in chosen if peer.public_key in carried])
-        routed: dict[str, Peer | None] = dict.fromkeys(changes)
+
+        routed: dict[str, Peer | None] = dict.fromkeys(changes)  # a name that gets no peer below stays None
         for peer in self.carriers.assign(chosen, carried):
             routed[peer.name] = peer
 
@@ -185,8 +187,8 @@ class PathMonitor:
     def _choose_paths(
         self, changes: Mapping[str, Peer | None], rejected_names: Collection[str], now: float
     ) -> list[Peer]:
-        """Record the `changes`, and carry out the queued `_orders`, such as resets. Then have `Paths.choose` pick the
-        paths of the peers that are affected, and return its result."""
+        """Record the `changes` to the wanted peers, and make the queued changes to `_paths`, such as resets. Return the
+        peers that may be affected, each with the path that is now chosen for it."""
         is_node_hidden = self._node.identity.is_hidden
         former_keys = [self._wanted[name].public_key for name in changes if name in self._wanted]
         for name, peer in changes.items():
@@ -197,12 +199,13 @@ class PathMonitor:
         former_tcp_reaches = self._tcp_reaches
         self._tcp_reaches = self._choose_tcp_relays() if is_node_hidden else {}
         self._update_shared_ip()
-        while self._orders:
-            order = self._orders.pop(0)
-            order()
+        while self._queued_changes:
+            make_change = self._queued_changes.pop(0)
+            make_change()
 
-        # Suspect relays, and those to try over TCP, can change without any news about them.
-        names = self._wanted.keys() & {*changes, *self._suspect_relays, *former_tcp_reaches, *self._tcp_reaches}
+        # Suspect relays, and those to try over TCP, can change without appearing in `changes`.
+        affected_names = {*changes, *self._suspect_relays, *former_tcp_reaches, *self._tcp_reaches}
+        names = self._wanted.keys() & affected_names
         peers = [self._wanted[name] for name in names]
         reaches = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names}
         relays = self._list_relays(names)
@@ -224,7 +227,7 @@ class PathMonitor:
             del self._names[address]
         for peer in changed_peers:
             self._names[peer.overlay_addr] = peer.name
-        for peer in changed_peers:  # only now, because the log names each relay
+        for peer in changed_peers:  # a separate loop, because the log looks up each peer's relay in `_names`
             self._log_path(former_peers.get(peer.name), peer)
 
         urgent_keys = self._paths.on_applied(monotonic())
@@ -233,7 +236,7 @@ class PathMonitor:
 
         self._update_transport(changed_peers, instead_of=former_addresses if former_peers else None)
         self._changed.set()
-        self._has_applied.set()
+        self._has_applied.set()  # wakes the tasks that are waiting in `_carry_out`
         self._has_applied.clear()
 
     def _update_transport(self, changed_peers: Sequence[Peer], instead_of: Sequence[Address] | None) -> None:
@@ -264,13 +267,13 @@ class PathMonitor:
     def reset(self, peers: Iterable[Peer]) -> None:
         """Schedule a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
         for peer in peers:
-            self._orders.append(partial(self._paths.reset, peer.public_key))
+            self._queued_changes.append(partial(self._paths.reset, peer.public_key))
             self._request_sync()
 
     def start_over(self, peers: Iterable[Peer]) -> None:
         """Like `reset`, but choose the paths as if the tunnels were new."""
         for peer in peers:
-            self._orders.append(partial(self._paths.start_over, peer.public_key))
+            self._queued_changes.append(partial(self._paths.start_over, peer.public_key))
             self._request_sync()
 
     def list_reopenable_peers(self) -> list[Peer]:
@@ -278,7 +281,7 @@ class PathMonitor:
 
     def forget_timestamp(self, public_key: bytes) -> None:
         """Schedule a reset after which WireGuard accepts older handshakes from the peer (mesh/unanswered.py)."""
-        self._orders.append(partial(self._paths.forget_timestamp, public_key))
+        self._queued_changes.append(partial(self._paths.forget_timestamp, public_key))
         self._request_sync()
 
     def get_quiet_since(self, public_key: bytes) -> float:
@@ -329,11 +332,11 @@ class PathMonitor:
         """Like `reset`, but wait until WireGuard has dropped the session."""
         await self._carry_out(partial(self._paths.reset, public_key))
 
-    async def _carry_out(self, order: Callable[[], None]) -> None:
+    async def _carry_out(self, change: Callable[[], None]) -> None:
         """Queue a change to `_paths` for the next `choose`, and wait until the helper has applied the result."""
-        self._orders.append(order)
+        self._queued_changes.append(change)
         self._request_sync()
-        while order in self._orders:
+        while change in self._queued_changes:
             await self._has_applied.wait()
         async with self.lock:  # the helper may still be at work on it
             pass
@@ -421,7 +424,7 @@ class PathMonitor:
         return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if is_needed else inf
 
     def _record_peer(self, peer: Peer, *, may_relay: bool) -> None:
-        """Add a wanted peer, and note whether it needs hole punching, is a hidden neighbour, or can be a relay."""
+        """Add a wanted peer, and note whether it needs hole punching, may share this node's router, or can relay."""
         name = peer.name
         identity = self._node.identity
         member = self._node.get_member(name)
@@ -432,6 +435,7 @@ class PathMonitor:
         if identity.is_hidden and reach.needs_traversal:
             self._hidden_ports[name] = identity.port if member is None else member.port
 
+        # Is this node public through a forwarded port, and the peer a hidden node on the same link?
         is_public_behind_nat = identity.local_ip is not None and not identity.is_hidden
         is_peer_hidden = reach.advertised is None
         if is_public_behind_nat and is_peer_hidden and any(is_same_link(ip, identity.own_ip) for ip in reach.addresses):
@@ -548,7 +552,7 @@ class PathMonitor:
         self, candidates: Mapping[str, Sequence[Address]], join_ips: Collection[Address]
     ) -> list[str]:
         """Return the names of the best MAX_CARRIED_RELAYS `candidates`, each of which comes with its addresses."""
-        carried_keys = self._paths.list_carried()
+        keys_over_tcp = self._paths.list_carried()
         own_key = int.from_bytes(self._local_node.session.pinned.public_key)
 
         def rank(name: str) -> tuple[bool, bool, bool, bool, int]:
@@ -557,7 +561,7 @@ class PathMonitor:
             return (  # the lowest is the best
                 best_address not in join_ips,  # the port in --join may be the only one that this network lets out
                 not self._reaches[name].is_live,
-                public_key not in carried_keys,
+                public_key not in keys_over_tcp,  # keep the relays that are in use
                 is_private(best_address),
                 own_key ^ int.from_bytes(public_key),  # so that hidden nodes don't all pick the same relays
             )

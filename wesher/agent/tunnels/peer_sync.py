@@ -291,7 +291,8 @@ class PeerSync:
         """Choose the peers, their paths and gateways, and apply them unless the helper has them already."""
         began_at = monotonic()
         former_peers = self.active_peers
-        forgotten_names = set(self._forgotten_names)  # a copy: any that come later may still be among these peers
+        # A name that is forgotten during this sync waits for the next one, because this one may still select its peer.
+        forgotten_names = set(self._forgotten_names)
         must_resend = self._must_resend
         self._must_resend = False
 
@@ -350,6 +351,7 @@ class PeerSync:
 
     def _update_retained_peers(self, now: float) -> None:
         """Decide which peers keep their tunnel although their member isn't live."""
+        # `_retention` needs the members that are gone, and those that it retains now, which may be live again.
         members = list(self._node.get_gone())
         for name in self._retention.list_names():
             member = self._node.get_member(name)
@@ -366,14 +368,16 @@ class PeerSync:
         self._retained_peers = () if ownership.is_revoked else admitted_peers  # nobody answers a revoked node
 
     def _find_doubted_peers(self, retained_names: Set[str]) -> tuple[Peer, ...]:
-        """Return the peers that keep their tunnel only because it still works, and start testing them. They have a
-        certificate, so gossip alone can't remove them (mesh/doubted_peers.py). `retained_names` are kept anyway."""
+        """Return the peers whose member isn't live but whose tunnel still works, and start testing those tunnels.
+
+        This applies to peers with a certificate, which gossip alone must not remove (mesh/doubted_peers.py). The
+        `retained_names` are left out, because they keep their tunnel anyway."""
         pinned = self._local_node.session.pinned
         formerly_retained_names = (peer.name for peer in self._retained_peers)
-        names = {*self._changed_names, *formerly_retained_names, *self._doubted.names} - retained_names
+        candidate_names = {*self._changed_names, *formerly_retained_names, *self._doubted.names}
 
         doubted_peers = []
-        for name in sorted(names):
+        for name in sorted(candidate_names - retained_names):
             peer = self.active_peers.get(name)
             if peer is None or not needs_certificate(pinned, name):
                 continue
@@ -436,7 +440,9 @@ class PeerSync:
             if former_peer is None or peer != former_peer or peer.is_reset:
                 has_news = True
             elif not former_peer.is_reset:
-                peer = former_peer  # an unchanged peer remains the same object, which makes it cheap to compare
+                # An unchanged peer remains the same object, which makes it cheap to compare. But `==` ignores
+                # `is_reset`, and reusing an object that has it set would reset the tunnel again.
+                peer = former_peer
             self._wanted[name] = peer
         return has_news
 
@@ -540,10 +546,11 @@ class PeerSync:
         schedule_first_packets(self._local_node, new_peers, peer_count, reset_peers, self.path_monitor.is_working)
 
     def _process_verdicts(self, refused: Mapping[str, PeerVerdict]) -> None:
-        """Record the helper's refusals of peers and names, and resync if those of peers have changed."""
+        """Record why the helper has given some peers no tunnel, or no line in the hosts file. If the set of rejected
+        peers has changed, request another sync. A peer that merely exceeds a limit doesn't count as rejected."""
         rejected_names = frozenset(name for name, verdict in refused.items() if verdict is not PeerVerdict.TOO_MANY)
         if rejected_names != self._rejected_names:
-            self._changed_names |= rejected_names ^ self._rejected_names
+            self._changed_names |= rejected_names.symmetric_difference(self._rejected_names)
             self.request_sync()  # other members may take over as peers, gateways or relays
         self._rejected_names = rejected_names
 
@@ -555,7 +562,9 @@ class PeerSync:
                 continue
             if name in refused:
                 refusals.append(self._explain_refused_peer(peer, refused[name]))
-            elif name_refusal := self._explain_missing_name(peer, double_names):
+                continue
+            name_refusal = self._explain_missing_name(peer, double_names)
+            if name_refusal is not None:
                 refusals.append(name_refusal)
         self._helper_refusals = tuple(refusals)
 
@@ -585,7 +594,7 @@ class PeerSync:
 
     def _record_refusals(self) -> None:
         """Collect the selector's and the helper's refusals in `refused`, and log those that are new and unexpected."""
-        # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
+        # Leave out the retained peers. Their refusals stay in `_helper_refusals`, so the helper needn't be asked again.
         retained_names = {peer.name for peer in self._retained_peers}
         helper_refusals = [refusal for refusal in self._helper_refusals if refusal.name not in retained_names]
         refusals = (*self._selector.refused, *helper_refusals)

@@ -121,11 +121,11 @@ class SizeTester:
 
         self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
 
-        # The peer's test may call for one from this end, which would start at the next reading.
+        # The peer's test may be a reason to test from this end too. Tests start when the counters are read.
         if tunnel is None:
             return
-        is_idle = tunnel.test is None or tunnel.test.is_over
-        if is_idle and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
+        is_testing = tunnel.test is not None and not tunnel.test.is_over
+        if not is_testing and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
             self._path_monitor.request_reading()
 
     def _update_tunnels(self) -> None:
@@ -156,7 +156,8 @@ class SizeTester:
 
             width = tunnel.watch.width
             self._path_monitor.on_measured(tunnel.peer.public_key, status.endpoint, width)
-            if width not in (WIDE, measurement.last_width):
+            is_narrow = width != WIDE
+            if is_narrow and width != measurement.last_width:
                 log.info("tunnel to %a: this path drops packets larger than %d bytes", tunnel.peer.name, width)
 
     def _start_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
@@ -186,7 +187,8 @@ class SizeTester:
                 tunnel.status = status
                 tunnel.watch.observe(status.tx_bytes, gossip_bytes[tunnel.peer.overlay_addr], self._mtu)
 
-            # The route to a relayed peer has a lower MTU, which would hide that a direct path is narrow.
+            # Don't test a peer that is set up as relayed while WireGuard sends to another endpoint. Its route still has
+            # the lower MTU of a relayed peer, which would hide that the direct path is narrow.
             has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
             if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
                 due_tests.append(_DueTest(tunnel, status.endpoint))

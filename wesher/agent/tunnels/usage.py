@@ -44,7 +44,8 @@ class TunnelUsage:
 
         # Each peer's previous and current status. A new peer counts as unchanged.
         changes = [(self._statuses.get(key, status), status) for key, status in statuses.items()]
-        # The packets of a relayed tunnel, which is judged by itself, also add to the counter of the relay's.
+        # A relayed packet is counted twice: in its own tunnel, and in the tunnel to the relay, which is that tunnel's
+        # endpoint. Collect the endpoints in use, so that the second count doesn't make a relay look busy.
         endpoints_sent_to = {new.endpoint for old, new in changes if new.tx_bytes != old.tx_bytes}
         self._update_busy(peers, statuses, endpoints_sent_to, now)
 
@@ -64,8 +65,9 @@ class TunnelUsage:
         endpoints_sent_to: Collection[object],
         now: float,
     ) -> None:
-        """Pass each peer's counters to its `Demand`, and set `busy` to the peers for which that detects traffic. A peer
-        whose overlay address is among the `endpoints_sent_to` has relayed packets for this node."""
+        """Set `busy` to the peers that other programs are sending to. Each peer has a `Demand` in `_gossip.demands`,
+        which tells their traffic from gossip's. A peer whose overlay address is among the `endpoints_sent_to` has
+        served as a relay since the last reading, so this one doesn't count for it."""
         former_demands = self._gossip.demands
         self._gossip.demands = {peer.overlay_addr: former_demands.get(peer.overlay_addr) or Demand() for peer in peers}
         stream_addresses = set(self._gossip.stream_addrs.values())  # of gossip's own TCP connections
@@ -80,7 +82,9 @@ class TunnelUsage:
             status = statuses.get(peer.public_key)
             if status is None:
                 continue
-            if demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=address in endpoints_sent_to):
+            has_relayed = address in endpoints_sent_to
+            is_busy = demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=has_relayed)
+            if is_busy:
                 self.busy.add(address)
 
     def _is_gateway(self) -> bool:
