@@ -81,12 +81,12 @@ _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
 
 @dataclass(slots=True)
 class _Exchange:
-    """A push/pull or view query that callers wait for. It has several `attempts` under way if an earlier one was
-    abandoned, and its `result` is the first success, or else the last failure."""
+    """A push/pull or view query that callers wait for. Its `result` is the first success of any attempt, or else the
+    last failure."""
 
     result: asyncio.Future[Any]
-    attempts: int = 0
-    is_abandoned: bool = False
+    running_attempts: int = 0
+    is_abandoned: bool = False  # a caller has been cancelled since the latest attempt began
 
 
 class GossipTransport:
@@ -269,12 +269,14 @@ class GossipTransport:
         start: Callable[[float], None],
         member_name: str = "",
     ) -> _Result:
-        """Call `start`, and wait for the exchange with `to` to finish. Identical exchanges share one attempt, unless
-        a caller has given up on it: the kernel may by now be waiting many seconds to repeat its SYN."""
+        """Return the result of an exchange with `to`. `start` begins one attempt at it, given the current time.
+
+        If an identical exchange is running, just wait for that one. But if one of its callers has been cancelled, start
+        another attempt too, because the kernel may by now be waiting many seconds to repeat the earlier SYN."""
         key = (kind, to, request, member_name)
         exchange = self._exchanges.setdefault(key, _Exchange(self._loop.create_future()))
-        if exchange.attempts == 0 or exchange.is_abandoned:
-            exchange.attempts += 1
+        if exchange.running_attempts == 0 or exchange.is_abandoned:
+            exchange.running_attempts += 1
             exchange.is_abandoned = False
             start(monotonic())
             self.process_output()
@@ -322,8 +324,8 @@ class GossipTransport:
         exchange = self._exchanges.get(key)
         if exchange is None:
             return
-        exchange.attempts -= 1
-        if exchange.attempts == 0 or not result.failure:
+        exchange.running_attempts -= 1
+        if exchange.running_attempts == 0 or not result.failure:
             del self._exchanges[key]
             exchange.result.set_result(result)
 
@@ -403,7 +405,7 @@ class GossipTransport:
     def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
         """Pass a datagram whose flow isn't cached to NAT traversal, the relay or the node.
 
-        Return False if it is junk, which no node would send.
+        Return False if it is junk, which no node would send. `flow` is put together by `_read_datagrams`.
         """
         self._has_input = True
         origin, _ = flow
@@ -417,13 +419,13 @@ class GossipTransport:
                 return self._on_traversal_datagram(data, endpoint)
             if self.relay is not None:
                 receivers = self.relay.route(data, endpoint, now)
-                if receivers is not None:
+                if receivers is not None:  # the datagram is meant for the relay
                     for receiver in receivers:
                         self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
-                    return len(data) >= MIN_DATA_BYTES
+                    return len(data) >= MIN_DATA_BYTES  # no packet of WireGuard's is shorter
 
         if local_ip is not None and local_ip not in ALL_ON_LINK.values():
-            self._arrivals[endpoint.ip] = local_ip
+            self._arrivals[endpoint.ip] = local_ip  # replies must come from this address
         if udp is not self._udp:  # the relay's socket gets a copy of each broadcast
             return False
         if local_ip is not None and local_ip == self.ignored_ip:
