@@ -53,7 +53,9 @@ def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bo
         watcher.watch()
         return
 
-    mistakes: list[UserError] = []  # raised last, because one mesh's typo must not leave the others without their rules
+    # A mistake in the settings is raised last, so that one mesh's typo doesn't leave the others without their rules.
+    # With --watch, mistakes aren't collected, and `read_forwarding` raises the first one at once.
+    mistakes: list[UserError] = []
     forwarding = read_forwarding(interface, routes, None if watch else mistakes)
     if remove:
         forwarding = Forwarding([overlay._replace(subnets=()) for overlay in forwarding.overlays])
@@ -80,7 +82,8 @@ def _remind_to_watch_without_systemd(forwarding: Forwarding) -> None:
 
 def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
     """Yield the lines that say who can now reach what through this host."""
-    if forwarding.is_empty() and not outcome.is_still_needed and any(map(is_forwarding, VERSIONS)):
+    has_no_rules = forwarding.is_empty() and not outcome.is_still_needed
+    if has_no_rules and any(is_forwarding(ip_version) for ip_version in VERSIONS):
         yield (
             "this host is a router even without wesher, so other nodes can reach its networks; to prevent that, "
             "drop forwarded packets from the overlay interface in the firewall"
