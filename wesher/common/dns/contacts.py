@@ -53,7 +53,8 @@ def _read_search_domains() -> list[str]:
 def _ask(resolvers: list[files.Resolver], name: str, version: int) -> list[Address]:
     """Return the addresses of this IP version that the `resolvers` have for `name`.
 
-    Raises TimeoutError if none of them responds to a query for IPv4, since other names would fare no better.
+    If no resolver responds, the result is empty for IPv6. For IPv4, which is asked first, this raises TimeoutError to
+    end the whole search, since other names would fare no better.
     """
     message = encode_query(name, version, secrets.randbits(16))
     query = parse_query(message)

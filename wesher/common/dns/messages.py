@@ -59,7 +59,7 @@ def parse_query(message: bytes) -> Query | None:
     if parsed.flags & flags.QR or parsed.opcode():  # a response, or an operation other than a query
         return None
     uncompressed_name = question.name.to_wire() or b""
-    if not message.startswith(uncompressed_name, _HEADER_BYTES):
+    if not message.startswith(uncompressed_name, _HEADER_BYTES):  # the name in the message is compressed
         return None
 
     labels = question.name.labels[:-1]  # the last one is the root's, and empty

@@ -36,6 +36,7 @@ def ask_in_turn(
     last_response = None
     deadline = time.monotonic() + _TIMEOUT_S
 
+    # `awaited.get_map()` has the sockets of the resolvers that have been asked, and have neither responded nor failed.
     with ExitStack() as sockets, selectors.PollSelector() as awaited:
         while (unasked or awaited.get_map()) and time.monotonic() < deadline:
             if unasked:
