@@ -181,8 +181,8 @@ class InterfaceAddress:
 
 
 def find_guest_interfaces() -> dict[str, bool]:
-    """Map each interface to whether it connects only this host's containers and virtual machines. Raises OSError if
-    netlink fails, as it does in the agent's sandbox."""
+    """Map each interface's name to whether it leads only to this host's "guests": its containers and virtual machines.
+    Raises OSError if netlink fails, as it does in the agent's sandbox."""
     links_by_index: dict[int, tuple[str, str]] = {}
     ports_by_bridge: defaultdict[int, list[tuple[str, str]]] = defaultdict(list)
 

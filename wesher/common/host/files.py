@@ -121,7 +121,8 @@ def _stage(
         cleanup.callback(os.close, fd)
         cleanup.callback(_remove_if_present, temporary)
 
-        if locked:  # while the file is still private, because any reader's lock would keep ours out
+        # Lock the file before the chmod. Once other users can open it, any of them could block us with a read lock.
+        if locked:
             fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.set_inheritable(fd, True)
 

@@ -79,9 +79,11 @@ def _receive_result(reply_fd: int) -> Any:
     KeyboardInterrupt if root closes the socket without a result."""
     with socket.socket(fileno=reply_fd) as reply, reply.makefile("rb") as stream:
         first_byte, result_fds, _, _ = socket.recv_fds(reply, 1, 1)
-        if not first_byte:  # Ctrl-C has interrupted root, whose signal would go on to interrupt our cleanup
+        if not first_byte:
+            # Ctrl-C has interrupted root, which passes it on to us as SIGINT. Ignore that signal, or it would interrupt
+            # our cleanup. SIG_IGN won't do, because Python then reports a signal that is already pending as an error.
             if threading.current_thread() is threading.main_thread():
-                signal.signal(signal.SIGINT, lambda *_: None)  # with SIG_IGN, one that is pending is an error
+                signal.signal(signal.SIGINT, lambda *_: None)
             raise KeyboardInterrupt
         result = pickle.loads(first_byte + stream.read())  # noqa: S301 - from root
 
@@ -155,8 +157,11 @@ def keep_root() -> None:
 
 @contextmanager
 def drop_root_after_opening() -> Iterator[None]:
-    """If this command still needs a reader, start it, and drop its privileges at the end of the block. Root's process
-    never enters the block, and raises SystemExit once the reader has finished."""
+    """Fork the reader, which runs the block while it is still root, and then drops its privileges.
+
+    The parent never enters the block, and raises SystemExit once the reader has finished. If this command needs no
+    reader, or has one already, the block simply runs.
+    """
     if not _process.needs_reader:
         yield
         return
@@ -175,11 +180,16 @@ def drop_root_after_opening() -> Iterator[None]:
 
 
 def call_in_reader(function: Callable[[], bytes]) -> bytes:
-    """Return the short result of `function`, which runs in a reader if this is root. It sees a copy of this process's
-    memory, and can't count on importing anything. Raises UserError if it fails."""
+    """Return the result of `function`, which runs in a forked reader if this process is root. Raises UserError if that
+    reader fails.
+
+    In a reader, `function` sees a copy of this process's memory, may be unable to import anything, and must return at
+    most _MAX_RECORD_BYTES.
+    """
     if not _is_root():
         return function()
 
+    # The reader calls `send_to_root`, which makes root's process append to its own copy of `results`.
     results: list[bytes] = []
     send_to_root = delegate_with_record(results.append)
     with _exit_if_reader():
@@ -197,9 +207,13 @@ def _is_root() -> bool:
     return 0 in os.getresuid()
 
 
+def _is_reader() -> bool:
+    return _process.channel is not None
+
+
 def _fork(late_imports: Sequence[str]) -> int | None:
-    """Fork a reader, and return in both processes. The reader, which is still root, gets None. Root's process serves it
-    until it exits, and gets its exit status. Raises UserError if the fork fails."""
+    """Fork a reader. In the child, return None, with root's privileges still intact. In the parent, serve the reader's
+    requests until it exits, and return its exit status. Raises UserError if the fork fails."""
     _import_ahead(late_imports)
     try:
         roots_end, readers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -246,20 +260,22 @@ def _is_installation_public() -> bool:
 
 
 def _detach(channel_fd: int, interrupt_fd: int) -> None:
-    """Give up the terminal and root's files. With a descriptor of the terminal, even in another session, the reader
-    could catch a password. Root's process interrupts it through a pipe, because that takes no CAP_KILL."""
+    """Make the reader give up the terminal, and every inherited file descriptor but these two. With a descriptor of the
+    terminal, even in another session, it could catch a password."""
     os.setsid()
     stdout = _TextOutput(sys.stdout, _print_output)
     stderr = _TextOutput(sys.stderr, _print_error)
     sys.stdout = stdout
     sys.stderr = stderr
 
-    # Descriptors are replaced rather than closed, because the object that owns one would later close its successor.
+    # Point the descriptors at /dev/null instead of closing them. The number of a closed one could be reused, and the
+    # Python object that still holds that number would later close the wrong file.
     null_fd = os.open(os.devnull, os.O_RDWR)
     open_fds = {int(name) for name in os.listdir("/proc/self/fd")}
     for fd in open_fds - {channel_fd, interrupt_fd, null_fd}:
         os.dup2(null_fd, fd)
 
+    # Root's process passes Ctrl-C on through a pipe, because sending the signal itself would take CAP_KILL.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal_when_pipe_closes(interrupt_fd, os.getpid(), signal.SIGINT)
 
@@ -296,11 +312,11 @@ def _exit_if_reader() -> Iterator[None]:
     except BaseException as failure:
         if isinstance(failure, SystemExit) and isinstance(failure.code, int):
             status = failure.code
-        elif _process.channel is not None and not isinstance(failure, KeyboardInterrupt):
+        elif _is_reader() and not isinstance(failure, KeyboardInterrupt):
             traceback.print_exc()
         raise
     finally:
-        if _process.channel is not None:
+        if _is_reader():
             os._exit(status)
 
 
@@ -357,13 +373,14 @@ def _serve_until_exit(pid: int, connection: socket.socket, interrupt_read_fd: in
 
 
 def _serve(connection: socket.socket) -> None:
-    """Run the reader's requests until it exits, or asks for a function that doesn't exist."""
+    """Run the reader's requests until it exits (OSError or an empty read), or asks for a function that doesn't exist
+    (IndexError). A request is the index of a delegated function, followed by its argument, the record."""
     offered = list(_delegated)
     with suppress(OSError, IndexError):
         while request := connection.recv(_NUMBER_BYTES + _MAX_RECORD_BYTES):
-            number = int.from_bytes(request[:_NUMBER_BYTES])
+            function_index = int.from_bytes(request[:_NUMBER_BYTES])
             record = request[_NUMBER_BYTES:]
-            function, is_slow = offered[number]
+            function, is_slow = offered[function_index]
 
             # Each request gets a socket of its own for the result.
             reply, readers_end = socket.socketpair()

@@ -13,11 +13,12 @@ def write_installer(release: str, token: str, output: BinaryIO) -> None:
     """Write a script that installs `release` and joins with `token`, unless that is empty. Raises OSError if the
     release can't be read, or `output` can't be written.
 
-    If the program that reads `output` goes away, such as an ssh that can't connect, it has said why, and click exits
-    quietly on the EPIPE.
+    A broken pipe needs no message from us: the program that was reading `output`, such as an ssh that can't connect,
+    has printed its own. click exits quietly on EPIPE.
     """
     header = Path(release, "header.sh").read_bytes()
-    output.write(header.replace(b"\ntoken=", f"\ntoken={shlex.quote(token)}".encode(), 1))
+    token_assignment = f"\ntoken={shlex.quote(token)}".encode()
+    output.write(header.replace(b"\ntoken=", token_assignment, 1))  # fills in the script's empty `token=`
 
     # Level 1 is a tenth larger than the default, and three times as fast.
     with (

@@ -224,11 +224,11 @@ def resolve_agent_user(text: str) -> Credentials:
 def resolve_helper_service_users(
     text: str, agent_uid: int | None, *, can_change_user: bool
 ) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper, for a helper that is a service of its own. Raises BadUsers if a name in
-    `text`, the value of --user, is needed but unusable.
+    """Return the users of agent and helper, for a helper that is a service of its own.
 
-    Without CAP_SETUID, the helper stays the current user. Names are looked up only if needed, because those users may
-    exist only in another container.
+    `text`, the value of --user, names both. But `agent_uid`, if set, overrides the agent's name, and unless the helper
+    `can_change_user` (has CAP_SETUID), it stays the current user. A name that isn't needed isn't looked up, because
+    that user may exist only in another container. Raises BadUsers if a needed name is unusable.
     """
     if agent_uid is None and can_change_user:
         return resolve_users(text)

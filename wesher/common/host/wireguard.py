@@ -105,7 +105,8 @@ def _parse_section(section: bytes, /) -> PeerStatus:
     if len(public_key) != 32:
         raise ValueError("the public key has the wrong length")
 
-    host, _, port = fields.get("endpoint", ":0").rpartition(":")  # 192.0.2.1:51820 or [fe80::1%eth0]:51820
+    # An endpoint looks like 192.0.2.1:51820 or [fe80::1%eth0]:51820. A peer without one gets no host, and port 0.
+    host, _, port = fields.get("endpoint", ":0").rpartition(":")
     endpoint = None
     if host:
         address, _, _zone = host.strip("[]").partition("%")
