@@ -192,7 +192,7 @@ def read_guest_sections(
     """Return the guest in each of the `tables`, by name. `other_titles` are those of the file's other sections, in
     lower case. Raises ValueError for the first mistake."""
     guests: dict[str, GuestEntry] = {}
-    # Who has each public key and each address. The serving nodes' keys are taken too.
+    # Maps each public key and each address to the name that has it. It starts with the serving nodes' keys.
     holders: dict[object, str] = {served.key: via for via, served in nets.items() if served.key}
     for name, table in tables.items():
         with locate(name):
@@ -207,9 +207,10 @@ def read_guest_sections(
 
         for key, value in (("public-key", guest.public_key), ("address", guest.address)):
             with locate(name, key):
-                holder = holders.setdefault(value, name)
+                holder = holders.get(value, name)
                 if holder != name:
                     raise ValueError(f"{name} and {holder} have the same {key}")
+            holders[value] = name
     return guests
 
 

@@ -252,7 +252,8 @@ def _read_owners(value: object, net: Network | None) -> list[OwnerEntry]:
 
 
 def _take_groups_and_nodes(tables: Mapping[str, Any], head: Inventory, locate: Locate) -> Inventory:
-    """Remove each section's members, login and address, and return the inventory `head` with those added."""
+    """Remove each section's members, login and address from `tables`, and return `head` with those added. `head` is the
+    inventory so far, made from the keys above the first section."""
     groups: dict[str, list[str]] = {}
     nodes: dict[str, Login | None] = {}
     addresses: dict[str, Address] = {}
@@ -337,12 +338,13 @@ def _take_login(table: dict[str, Any]) -> Login | None:
     """Remove the LOGIN_KEYS from a section, and return its login, or None for `ssh = false`. Raises ValueError if they
     are invalid or don't go together."""
     destination = table.pop("ssh", None)
-    needs_root = table.pop("sudo", "kubectl" not in table)
-    # The remaining keys say where on that host the node runs: in a container, or as a unit.
+    needs_root_by_default = "kubectl" not in table
+    needs_root = table.pop("sudo", needs_root_by_default)
+    # The remaining keys (podman, docker, kubectl and unit) say where on that host the node runs.
     places = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
 
     is_container = any(key != "unit" for key in places)
-    is_sudo_valid = needs_root is True or (needs_root is False and is_container)
+    is_sudo_valid = needs_root is True or (needs_root is False and is_container)  # the file may have any type here
     if len(places) > 1 or not is_sudo_valid:
         raise ValueError(
             "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
@@ -350,10 +352,12 @@ def _take_login(table: dict[str, Any]) -> Login | None:
 
     if not places:
         return None if destination is False else Login(check_destination(destination))
-    key, value = places.popitem()
+
+    key, value = places.popitem()  # the only one
     if key == "unit":
         unit = _require_text("unit", value, _UNIT, 'a service such as "wesher@lab"')
-        return Login(check_destination(destination), instance=unit.partition("@")[2])
+        _, _, instance = unit.partition("@")
+        return Login(check_destination(destination), instance=instance)
     wrapper = _make_wrapper(key, value)
     return Login(check_destination(destination), wrapper, needs_root=needs_root)
 

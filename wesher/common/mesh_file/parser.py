@@ -125,10 +125,11 @@ class MeshFile:
         return selected
 
     def _derive_guest_settings(self, node_name: str) -> Iterator[tuple[str, str]]:
-        """Yield the settings, each with the items to add, that the node needs for the guests that it admits or serves.
+        """Yield (setting, items to add to it) for what the node needs because of guests.
 
-        A guest network is accepted from its serving node alone. WireGuard takes an accepted subnet's packets only from
-        its gateway, so no other node can pose as a guest.
+        A node that serves guests advertises a route to their network. A node that admits a guest (opens a port to it)
+        accepts that route, but only via the serving node. WireGuard then drops packets with a guest's address from any
+        other node, so none can pose as a guest.
         """
         admitted = self.select_guests(node_name)
         if admitted:
@@ -204,7 +205,10 @@ class MeshFile:
                     yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest(source, nodes)}'
 
     def list_idle_assertions(self, names: Collection[str], former_guests: Collection[str] = ()) -> Iterator[str]:
-        """Yield an error for each assertion that can't fail, because its section or a name in it matches no node."""
+        """Yield an error for each assertion that can't fail, because its section or a name in it matches no node.
+
+        The `names` count as nodes, and the `former_guests` as guests, in addition to those that the file lists.
+        """
         guests = {*self.inventory.guests, *former_guests}
         known = [*self.inventory.nodes, *names]
 
@@ -349,13 +353,14 @@ def _format_value(name: str, value: object, inventory: Inventory) -> str:
     _check_setting_name(name)
     option = find_setting(name)
     is_flag = option.metavar is None
+    is_access_rules = name == "allow" and value != ""  # "" restores the default, as for any other setting
 
     match value:
         case bool() if is_flag:
             text = "1" if value else ""
-        case str() | list() if name == "allow" and value != "":
+        case str() | list() if is_access_rules:
             text = _format_rules(value, inventory)
-        case str() | int() | float() if not isinstance(value, bool):
+        case str() | int() | float() if not isinstance(value, bool):  # a bool would pass for an int
             text = str(value)
         case []:
             raise ValueError(f'{name} is an empty list; for the default, which has no items, write ""')
@@ -405,12 +410,14 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
 
 
 def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_allowed: bool) -> None:
-    """Raise ValueError unless the assertion holds on every node of `section`. `is_allowed` tells must-allow from
-    must-deny.
+    """Raise ValueError unless the assertion holds on every node of `section`. `is_allowed` is True for must-allow, and
+    False for must-deny.
 
-    A pattern stands for every name that it matches, because a token may admit nodes that the file doesn't list.
-    Patterns nest, so it is enough to try the assertion's own, and the narrower ones of sections and rules. Such a node
-    may even have a guest's name, so that is no reason to skip it.
+    It must hold for every name that a pattern matches, because a token may admit nodes that the file doesn't list.
+    Such a node may even have a guest's name, so those names aren't skipped.
+
+    If two patterns overlap, one contains the other (db* and db1*). So instead of every name, it is enough to try the
+    patterns of the section and the assertion, and the narrower ones in other sections and in rules.
     """
     for node in _list_nodes_to_try(file, section):
         rules = file.select_rules(node)
