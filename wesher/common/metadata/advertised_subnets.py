@@ -34,14 +34,19 @@ def _encode_network(network: Network) -> bytes:
 
 
 def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
-    """Return the subnets in the field's content, up to the first one that is truncated or invalid. `version` is the
-    overlay's IP version."""
+    """Return the subnets in `data`, up to the first one that is truncated or invalid. `version` is the overlay's IP
+    version.
+
+    Bit N of the first byte says whether subnet N is silent (unusable for now). Each subnet follows as a byte with its
+    prefix length, and then as many bytes of its address as the prefix covers.
+    """
     subnets: list[AdvertisedSubnet] = []
-    unread = data[1:]  # the first byte has a bit for each silent subnet
+    unread = data[1:]
     while unread and len(subnets) < MAX_ADVERTISED_SUBNETS:
         prefix_length = unread[0]
-        address_size = (prefix_length + 7) // 8
-        packed = unread[1 : 1 + address_size]
+        address_size = (prefix_length + 7) // 8  # in bytes, rounded up
+        subnet_end = 1 + address_size
+        packed = unread[1:subnet_end]
         if len(packed) != address_size:
             break
         network = _decode_network(packed, prefix_length, version)
@@ -50,7 +55,7 @@ def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
 
         silent_bit = 1 << len(subnets)
         subnets.append(AdvertisedSubnet(network, is_silent=bool(data[0] & silent_bit)))
-        unread = unread[1 + address_size :]
+        unread = unread[subnet_end:]
     return tuple(subnets)
 
 

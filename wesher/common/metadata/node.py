@@ -185,7 +185,7 @@ class NodeMeta:
             raise ValueError("a version is 1 to 16 letters, digits and .+-~_")
         if self.certificate is not None and not _is_proof(self.certificate):
             raise ValueError("a certificate has 32, 96, 194 or 198 bytes")
-        if self.claim is None and self._has_optional_fields():
+        if self.claim is None and self._has_optional_fields():  # a node without an address claim runs the Go wesher
             raise ValueError("only a node with a claim announces its keys, version, certificate, address and networks")
 
         if len(self.public_key) != 32:
@@ -262,9 +262,11 @@ def _encode_overlay_addr(packed: bytes, meta_format: MetaFormat) -> tuple[bytes,
 
 
 def check_room_for_token(subnets: Sequence[Network]) -> None:
-    """Raise ValueError if the metadata of a node that a token has admitted could get too large with these subnets,
-    whatever addresses, cluster keys and version it has later. Other nodes have a shorter certificate, so their metadata
-    fits even with the longest --routes."""
+    """Raise ValueError unless these subnets fit in a node's metadata next to a token's certificate.
+
+    This assumes the longest addresses, list of cluster keys and version, because those can change later. Only a node
+    that joined with a token needs the check: other certificates are short enough even for the longest --routes.
+    """
     if not subnets:
         return
     largest = NodeMeta(
@@ -280,6 +282,7 @@ def check_room_for_token(subnets: Sequence[Network]) -> None:
         alternate_addr=IPv6Address(1),
     )
 
+    # Leave out subnets from the end until the metadata fits.
     fitting = len(subnets)
     while len(encode(replace(largest, networks=largest.networks[:fitting]))) > MAX_SENT_META_BYTES:
         fitting -= 1
