@@ -120,8 +120,8 @@ def list_hosts_files(interface: str) -> Sequence[str]:
 def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: str | None) -> None:
     """Record this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
 
-    This leaves an inheritable file descriptor open. The lock survives exec, but not the closing of any descriptor of
-    the file, so call this after `install_fds`.
+    The settings go into a file that stays open and locked, even across exec, to show that the helper is alive. Closing
+    any descriptor of that file releases the lock, so call this after `install_fds`, which would close it.
     """
     path = _locate(interface)
     directory = os.path.dirname(path)
@@ -196,8 +196,9 @@ def _read_with_pid(path: str) -> tuple[_Content, int | None]:
 def _open_trusted(path: str) -> int:
     """Open the file. Raises OSError, including when its directory isn't reserved for root or a helper.
 
-    Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
-    a container's volume, which everyone can write, unless this is the agent's container and mounts it read-only.
+    Normally any owner of the directory is trusted: only root can create /run/wesher-priv, so root chose whoever owns it
+    or a directory in it. But in a container, the parent may be a volume that everyone can write. The directory must
+    then belong to root or to us. A read-only mount of the volume, as in the agent's container, doesn't count as shared.
     """
     directory, name = os.path.split(path)
     is_parent_shared = _is_shared_volume(os.path.dirname(directory))

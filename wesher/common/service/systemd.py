@@ -82,8 +82,8 @@ class Service:
 def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     """Return the service `name`, with or without `.service`, combined with its helper's service if it has one.
 
-    `edit` may drop lines from the text of each environment file. Raises NoUnit if the options can't be determined, or
-    UserError for a reserved name.
+    `edit` gets the text of each environment file, and returns the text to use; the default changes nothing. Raises
+    NoUnit if the options can't be determined, or UserError for a reserved name.
     """
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):
@@ -98,6 +98,7 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     if helper_socket:
         helper_properties = read_properties(_name_helper_service(name))
         helper_words, helper_variables = read_command(helper_properties, edit)
+        # The helper listens where the agent connects. If both services set a variable, the agent's value wins.
         variables = {**helper_variables, "WESHER_LISTEN": helper_socket, **variables}
 
     # User= and LoadCredential= stand in for options that aren't set.
@@ -358,7 +359,8 @@ def describe_service(service: Mapping[str, str]) -> str:
     if service.get("SubState") == "auto-restart":
         state = "restarting"
     elif state == "inactive" and service["UnitFileState"] != "enabled":
-        if "@" in name:  # systemd loads any instance, even a misspelled one
+        # systemd reports any wesher@NAME as loaded, even a misspelled one, so this one counts as not installed.
+        if "@" in name:
             return ""
         state = "new"  # starting it would create a new mesh
 
