@@ -189,7 +189,8 @@ def merge_record(keys: ClusterKeys, record: KeyRecord, seconds_since_2020: int) 
     grace = min(max(record.grace, MIN_GRACE_S), MAX_GRACE_S)
     received = HeldKey(record.key, record.epoch, record.phase, grace)
 
-    # A dropped key can become the highest again, because a member that still had it got a record with a new epoch.
+    # A key that we have dropped can come back as the primary: a member that still held it may have received a record
+    # that raised its epoch, and with that its rank.
     would_be_primary = received.phase is KeyPhase.USED and received.rank > keys.primary.rank
     if not would_be_primary and any(dropped.fingerprint == received.fingerprint for dropped in keys.dropped):
         return keys
@@ -257,10 +258,10 @@ def apply_configured_key(keys: ClusterKeys, key: bytes) -> tuple[ClusterKeys, st
 
 
 def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()) -> ClusterKeys:
-    """Return the ring `seconds` later, reordered by need and without expired keys; the same object if none can expire.
+    """Return the ring as it is `seconds` later, without the expired keys, or the same object if no key has a timer.
 
-    `needed` lists the fingerprints of the keys that members need, most important first. Those that have been used
-    always keep at least MIN_GRACE_S."""
+    `needed` lists the fingerprints of the keys that members still need, most important first. These keys move to the
+    front of the ring in that order. The timer of a needed key in the phase USED stays at MIN_GRACE_S or more."""
     if all(key.seconds_left is None for key in keys.held):
         return keys
 
@@ -276,7 +277,7 @@ def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()
             dropped.append(DroppedKey(key.fingerprint, key.phase))
         else:
             held.append(replace(key, seconds_left=seconds_left))
-    return ClusterKeys(tuple(held), _trim_dropped_keys(dropped, set()))
+    return ClusterKeys(tuple(held), _trim_dropped_keys(dropped, held=set()))
 
 
 def _count_down(key: HeldKey, seconds: float, *, is_needed: bool) -> float | None:
@@ -302,6 +303,7 @@ def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterK
     for key in ring.held:
         role = _get_role(key, primary)
         running_timer = running_timers.get((key.key, role))  # None if the key is new, or had another role
+        # The shorter of the two applies. The primary key has neither, and so never expires.
         limits = [limit for limit in (running_timer, lifetimes[role]) if limit is not None]
         timed_keys.append(replace(key, seconds_left=min(limits, default=None)))
     return replace(ring, held=tuple(timed_keys))
@@ -310,8 +312,9 @@ def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterK
 def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     """Return the ring with `new` added, or the same object if there is no room for it.
 
-    In a full ring it replaces the lowest key that was never used, since nothing was ever encrypted with that one, or
-    else the least needed key. A key that ranks below the primary replaces none, and never gets the last free slot."""
+    If `new` ranks below the primary key, it never replaces a key or takes the last free slot. Otherwise, in a full
+    ring, it replaces the lowest-ranking unused key, since nothing was ever encrypted with that one. If all keys have
+    been used, it replaces the one that members need least."""
     is_below_primary = new.rank < keys.primary.rank
     capacity = MAX_HELD_KEYS - 1 if is_below_primary else MAX_HELD_KEYS
     if len(keys.held) < capacity:
@@ -323,10 +326,10 @@ def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     if unused_keys:
         removed = min(unused_keys, key=lambda key: key.rank)
         if new.phase is KeyPhase.INSTALLED and new.rank < removed.rank:
-            return keys
+            return keys  # `new` would itself be the lowest-ranking unused key
     else:
         secondary_keys = [key for key in keys.held if key != keys.primary]
-        removed = secondary_keys[-1]  # the ring is ordered by need
+        removed = secondary_keys[-1]  # the most needed keys come first
 
     remaining_keys = [key for key in keys.held if key is not removed]
     return _replace_held_keys(keys, (*remaining_keys, new))

@@ -76,7 +76,9 @@ class StateFile:
     def save(self, state: SavedState) -> str | None:
         """Write `state` unless it is unchanged. On OSError, the old file stays in place.
 
-        If the old file was backed up, the next successful save returns the backup's path. Otherwise return None.
+        The old file is backed up first if overwriting it would lose a cluster key, or content that wasn't understood.
+        Return the backup's path, or None if there is no new backup. If the write fails after the backup, the next
+        successful call returns that path.
         """
         content = render_state(state)
         if content == self._last_content and self.write_error is None:

@@ -307,7 +307,7 @@ def parse_state(data: bytes) -> SavedState:
     key = _parse_cluster_key(file.pop("clusterkey", None))
     state = _build_state(key, file)
 
-    # Whatever was skipped would be missing if the state were written back.
+    # To detect whether anything was skipped, render the state again and compare the result with the file.
     written_back = json.loads(render_state(state), object_pairs_hook=_casefold_names)
     if _has_all_data(written_back, file):
         return state
@@ -442,7 +442,8 @@ def _parse_statement(entry: Any) -> SignedStatement:
 def _parse_node(entry: Any) -> SavedNode:
     """Return the member in an entry of `Nodes`. Raises ValueError if its name or its address is invalid."""
     name, addr = _read_fields(entry, name=str, addr=str)
-    node = SavedNode(name, addr, _decode_base64(entry.get("meta")))
+    meta = _decode_base64(entry.get("meta"))
+    basic_node = SavedNode(name, addr, meta)  # this checks the name and the address
 
     extension = entry.get("wesher")
     try:
@@ -450,7 +451,7 @@ def _parse_node(entry: Any) -> SavedNode:
         return SavedNode(
             name=name,
             gossip_addr=addr,
-            meta=node.meta,
+            meta=meta,
             last_alive_at=seen,
             last_state=_parse_last_state(last),
             has_answered=extension.get("answered") is True,
@@ -458,7 +459,7 @@ def _parse_node(entry: Any) -> SavedNode:
             proven_addr=_parse_address(extension.get("proven")),
         )
     except ValueError:
-        return node  # without a valid last state, the address can still be used
+        return basic_node  # the extension is missing or invalid, but the address can still be used
 
 
 def _parse_last_state(text: str) -> LastState:
