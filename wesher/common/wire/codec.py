@@ -148,6 +148,7 @@ def _decode_push_pull(body: bytes) -> PushPull:
     rejected: list[WireError] = []
     for entry in entries:
         try:
+            # `_recall_node_state` is `_read_node_state` with a cache, which an oversized entry must not fill.
             read = _recall_node_state if len(entry) <= _MAX_CACHED_ENTRY_BYTES else _read_node_state
             nodes.append(read(entry))
         except WireError as error:

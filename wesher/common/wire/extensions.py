@@ -651,8 +651,9 @@ def _decode_rules_report(body: bytes) -> RulesReport:
 
     unread = iter(body[_RULES.size :])  # each read below consumes its bytes
     owners = _read_list(unread, MAX_OWNERS)
-    unsigned = _read_names(unread, MAX_UNSIGNED)
+    unsigned_names = _read_names(unread, MAX_UNSIGNED)
     subnets = [_decode_subnet(item) for item in _read_list(unread, MAX_ACCEPTED_ROUTES)]
+    # The body ends with one list of gateways for each subnet, in the same order.
     routes = tuple(AcceptedRoute(subnet, _read_names(unread, MAX_GATEWAYS)) for subnet in subnets)
 
     if bytes(unread):
@@ -665,7 +666,7 @@ def _decode_rules_report(body: bytes) -> RulesReport:
         is_wide_open=bool(is_wide_open),
         has_guests=bool(has_guests),
         owners=owners,
-        unsigned=unsigned,
+        unsigned=unsigned_names,
         accept_routes=routes,
     )
 

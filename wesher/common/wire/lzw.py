@@ -57,10 +57,10 @@ def _expand_codes(codes: Iterable[int], limit: int) -> bytes:
 
 def _unpack_codes(data: bytes) -> Iterator[int]:
     """Turn bits into codes, without the end code. Raise WireError if the end code is missing."""
-    bits = 0  # those that have been read, but are not part of a code yet
+    bits = 0  # the input that has been read, but is not part of a code yet
     bit_count = 0
-    width = _FIRST_WIDTH  # of the next code, in bits
-    highest_code = _END  # that the sender can use next; it rises with each code, as the table grows
+    width = _FIRST_WIDTH  # how many bits the next code has
+    highest_code = _END  # the next code can't be higher; this rises with each code, as the sender's table grows
 
     for byte in data:
         bits |= byte << bit_count
@@ -68,7 +68,7 @@ def _unpack_codes(data: bytes) -> Iterator[int]:
         if bit_count < width:
             continue  # a code has at least 9 bits, so at most one code ends in a byte
 
-        code = bits & ((1 << width) - 1)
+        code = bits & ((1 << width) - 1)  # the lowest `width` bits
         bits >>= width
         bit_count -= width
         if code == _END:
@@ -80,6 +80,6 @@ def _unpack_codes(data: bytes) -> Iterator[int]:
             highest_code = _END
         else:
             highest_code += 1
-            if highest_code == 1 << width and width < _LAST_WIDTH:
+            if highest_code == 1 << width and width < _LAST_WIDTH:  # it no longer fits in `width` bits
                 width += 1
     raise WireError(Reason.COMPRESSION, "the code stream has no end")

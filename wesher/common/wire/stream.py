@@ -90,7 +90,8 @@ class StreamReader:
             raise
 
     def _decrypt(self, data: bytes) -> bytes | None:
-        """Buffer `data`, checking the header as it arrives. Return the plaintext if that completes the blob."""
+        """Buffer `data`, the next bytes of a stream that consists of a header and an encrypted blob. Return the
+        plaintext if they complete the blob, and otherwise None. The header is checked as it arrives."""
         if self._done:
             return None
 
