@@ -134,15 +134,15 @@ class Setup:
         else:
             template = wordings.by_hand
 
-        _, at, instance = self._unit.partition("@")
+        _, at_sign, instance = self._unit.partition("@")
         names = [option.removeprefix("--") for option in step.options]
         variables = ["WESHER_" + name.upper().replace("-", "_") for name in names]
         needs_force = any(option in _MESH_WIDE_OPTIONS for option in step.options)
         return template.format(
             unit=self._unit,
-            instance=at + instance,
+            instance=at_sign + instance,  # "@lab" for wesher@lab, and "" for wesher
             options=", ".join(step.options),
-            settings="= ".join(names),  # the template has the `=` after the last name
+            settings="= ".join(names),  # "a= b", to which the template adds the last `=`
             variables=", ".join(variables),
             force="--force " if needs_force else "",
             value=step.value,

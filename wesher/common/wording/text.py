@@ -137,8 +137,8 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
 
 
 def fold(parts: Sequence[str], max_width: int | None, separator: str = " ", indent: int = 2) -> Iterator[str]:
-    """Join `parts` into lines of at most `max_width` characters, indenting all but the first. A part is never split, so
-    a long one gets a line of its own, with less indentation."""
+    """Join `parts` into lines of at most `max_width` characters, indenting all but the first by `indent` spaces. A part
+    is never split: one that is too long for an indented line gets a line of its own, indented by 2 spaces."""
     if max_width is None:
         yield separator.join(parts)
         return
