@@ -76,7 +76,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
 def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], body: bytes) -> list[KernelRoute] | None:
     """Return the next hops of the route in a netlink message, or None if it has nothing to do with the `subnets`.
 
-    Only hops through the `interfaces`, which are names by index, are returned.
+    `interfaces` maps indexes to names. Hops through any other interface are left out.
     """
     family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
     route_attributes = attributes(body, rtnetlink.ROUTE.size)
@@ -84,6 +84,7 @@ def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], bo
         return None
 
     destination = rtnetlink.destination(body)
+    # A subnet can be a single address that this host has, in which case it equals the destination of a local route.
     is_own_address = kind in rtnetlink.OF_THIS_HOST and destination in subnets
     is_into_subnet = kind == rtnetlink.UNICAST and any(map(destination.overlaps, subnets))
     if not is_own_address and not is_into_subnet:

@@ -167,7 +167,8 @@ def is_matched(rule: Rule, packet: Packet) -> bool:
 def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str]) -> tuple[int, int]:
     """Send the packet through the chain `first`, and through those that it jumps to.
 
-    Return two masks: the ports that may meet one of the `actions`, and those that may return from `first`.
+    Return two masks, with a bit for each destination port: the ports at which the packet may meet a rule with one of
+    the `actions`, and those at which it may return from `first` without a verdict.
     """
 
     @cache
@@ -177,7 +178,7 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
         returned = 0
         pending = _make_mask(packet.ports)  # the ports that may get as far as the next rule
         for conditions, action, target in chains.get(chain, ()):
-            possible, certain = _match_rule(conditions, packet)
+            possible, certain = _match_rule(conditions, packet)  # the ports at which the rule may match, and must
             possible &= pending
             if not possible:
                 continue
@@ -189,13 +190,13 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
             elif action == "jump":
                 met_there, returned_there = follow(target)
                 met |= possible & met_there
-                certain &= ~returned_there  # these go on with the next rule
+                certain &= ~returned_there  # ports that may come back go on with the next rule
             elif action == "goto":
                 met_there, returned_there = follow(target)
                 met |= possible & met_there
-                returned |= possible & returned_there  # these skip the rest of this chain
+                returned |= possible & returned_there  # after a goto, returning skips the rest of this chain
 
-            if certain:
+            if certain:  # these ports never reach the next rule
                 pending &= ~certain
             if not pending:
                 break
@@ -217,16 +218,13 @@ def _list_ranges(mask: int) -> Ports:
 
 def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
     """Return the masks of the ports at which the rule may match, and of those at which it certainly does."""
-    known, protocols, has_unknown = _split_conditions(conditions)
-    if any(protocol != packet.protocol for protocol in protocols):
+    known_conditions, required_protocols, has_unknown = _split_conditions(conditions)
+    if any(protocol != packet.protocol for protocol in required_protocols):
         return _MASKS[_Match.NO]
 
     possible, certain = _MASKS[_Match.MAYBE if has_unknown else _Match.YES]
-    for key, is_negated, values in known:
-        # A condition on the header of another IP version or protocol never matches, even if it is negated.
-        if key.startswith("ip") and key.startswith("ip6") != (packet.source.version == 6):
-            return _MASKS[_Match.NO]
-        if key.endswith("dport") and not key.startswith((packet.protocol, "th")):
+    for key, is_negated, values in known_conditions:
+        if _is_about_missing_header(key, packet):  # such a condition never matches, even if it is negated
             return _MASKS[_Match.NO]
 
         if key.endswith("dport"):
@@ -241,6 +239,16 @@ def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
         if not possible:
             break
     return possible, certain
+
+
+def _is_about_missing_header(key: str, packet: Packet) -> bool:
+    """Return whether `key`, such as `ip6 saddr` or `udp dport`, is for another IP version or protocol."""
+    if key.startswith("ip"):
+        key_version = 6 if key.startswith("ip6") else 4
+        return key_version != packet.source.version
+    if key.endswith("dport"):
+        return not key.startswith((packet.protocol, "th"))  # `th` is the transport header of any protocol
+    return False
 
 
 @lru_cache(maxsize=_MAX_CACHED_RULES)
@@ -268,7 +276,7 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
         return _match_interfaces(values, packet.leaves_by)
     if key.endswith("addr"):
         addresses = packet.source if key.endswith("saddr") else packet.destination
-        return max(_match_addresses(value, addresses) for value in values)
+        return max(_match_addresses(value, addresses) for value in values)  # the best match: NO < MAYBE < YES
     if key == "meta nfproto":
         return _Match.YES if f"ipv{packet.source.version}" in values else _Match.NO
     if key.startswith("ct "):
@@ -277,7 +285,7 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
     # The remaining keys are `meta l4proto` and `ip protocol`.
     if packet.protocol not in values and _PROTOCOL_NUMBERS[packet.protocol] not in values:
         return _Match.NO
-    if packet.ports == _ALL_TRAFFIC:  # which stands for other protocols too
+    if packet.ports == _ALL_TRAFFIC:  # such a packet stands for other protocols too, which may not match
         return _Match.MAYBE
     return _Match.YES
 
@@ -314,7 +322,8 @@ def _match_connection(key: str, values: Collection[str], packet: Packet) -> _Mat
 def _match_ports(values: Collection[str], packet: Packet) -> tuple[int, int]:
     """Return the masks of the ports that may be among the `values`, and of those that certainly are.
 
-    Each value is a port, a range or something unknown, such as a named set.
+    Each value is a port, a range or something unknown, such as a named set. If one is unknown, or the packet stands for
+    all traffic and so has no particular port, then every port may match and none is certain to.
     """
     mask = 0
     for value in values:
