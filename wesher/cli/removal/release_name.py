@@ -50,10 +50,11 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
         if _has_tunnel(Name(name), entries):
             _remove_tunnel(daemon, Name(name), hosts_files)
 
-    remaining = {(entry.name, entry.path) for entry in list_written_names(daemon.interface, hosts_files)}
+    # In a mesh without an owner, forgetting a node has already removed its name.
+    still_written = {(entry.name, entry.path) for entry in list_written_names(daemon.interface, hosts_files)}
     key_dir = NextBoot.read(daemon).key_dir
     for entry in entries_to_release:
-        if (entry.name, entry.path) in remaining:  # without an owner, a forgotten node takes its name with it
+        if (entry.name, entry.path) in still_written:
             _release(entry, daemon.interface, key_dir)
         show(f"released {Name(entry.name)}; until its tunnel is back, connections to that name are not encrypted")
 
