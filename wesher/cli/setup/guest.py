@@ -186,7 +186,7 @@ def guest_add(
         private_key = guest_link.generate_private_key()
         new_guest = Guest(name, guest_link.derive_public_key(private_key), address, reach)
         if names or has_exit:
-            new_guest = new_guest._replace(names=daemon.interface)
+            new_guest = new_guest._replace(names=daemon.interface)  # it may look up the names of this interface's mesh
         if has_exit:
             new_guest = new_guest._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
 
@@ -197,6 +197,7 @@ def guest_add(
         new_text = add_guest(text, new_guest)
         guest_link.replace_file_and_apply(old_text, new_text)
         if new_guest.names:
+            # If the name server doesn't answer, the change is undone. Restoring an empty text removes the link.
             text_to_restore = old_text if guests else ""
             guest_link.await_name_server(link.address.ip, text_to_restore, new_text)
 

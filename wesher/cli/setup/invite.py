@@ -82,7 +82,9 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     """Print a token or, if the directory of a `release` is passed, an installer that contains one."""
     if release is not None:  # only root's own process can write binary output
         keep_root()
-    # These come first, because root's command goes on in a process without a terminal once it contacts the daemon.
+
+    # On contacting the daemon, root's command continues in an unprivileged child that has no terminal. So check for a
+    # terminal now, and have root's process do the prompting.
     can_ask = os.isatty(0) and os.isatty(1)
     ask_for_address = delegate(_ask_for_address, daemon)
 
@@ -92,7 +94,7 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     overlay_net = configured.get("overlay-net", answer.overlay_net)
 
     contacts = [TokenContact(contact.name.raw, str(contact.addr)) for contact in answer.contacts]
-    inherited = _list_inherited_contacts(answer, configured)
+    inherited = _list_inherited_contacts(answer, configured)  # DNS names and HOST:PORT contacts that this node uses
     public_addr = _parse_address(at, overlay_net)
     needs_public_addr = public_addr is None and not answer.hidden and not inherited
     if needs_public_addr and _are_private(contacts) and can_ask:
@@ -102,7 +104,7 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     if public_addr is not None:
         contacts.insert(0, TokenContact(answer.name.raw, public_addr.host, public_addr.port))
     for contact in inherited:
-        # A name in --join may be any member's, but `wesher join` ignores whose it is said to be.
+        # We don't know which node a host in --join is. Any node name will do here, because `wesher join` ignores it.
         contacts.append(TokenContact(contacts[0].name, contact.host, contact.port))
 
     invitation = _make_invitation(answer, configured, overlay_net, contacts)

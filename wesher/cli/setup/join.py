@@ -221,7 +221,9 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
 
     try:
         _join_mesh(service, mesh)
-    except _ForeignKey:  # only a running daemon can tell, and now there is one, so a second attempt replaces the key
+    except _ForeignKey:
+        # Only a running daemon can detect that the node key is another node's. The first attempt has left one running,
+        # so the second sees this from the start, and replaces the key.
         _join_mesh(service, mesh)
 
 
@@ -284,10 +286,10 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
         candidate = replace(candidate, status=None, variables={"WESHER_ADDRESS_RANGE": "", **candidate.variables})
 
     has_new_contacts = _offers_new_contacts(mesh, candidate)
-    has_new_range = False
-    if candidate.signing is not None:
+    has_new_range = False  # whether the token's address range differs from the helper's
+    if candidate.signing is not None:  # the token can approve this node
         has_new_range = candidate.signing.is_other_range()
-        is_signed = candidate.signing.sign(candidate.status)
+        is_signed = candidate.signing.sign(candidate.status)  # works only if the daemon runs with the token's settings
         if is_signed and is_manual:
             _wait_for_tunnel(service, WAIT_S)
             return
@@ -382,8 +384,11 @@ def _make_settings_text(candidate: _Candidate) -> str:
 
 
 def _wait_for_running_daemon(candidate: _Candidate) -> bool:
-    """If the daemon already runs under the right name, and a restart wouldn't help or is up to the administrator, wait
-    for its first tunnel and return True."""
+    """Wait for the running daemon's first tunnel and return True, or return False if it needs a start or restart.
+
+    The daemon must run under the right name. It must also have found the mesh, unless it has only just started and only
+    the administrator could restart it.
+    """
     status = candidate.status
     if status is None or status.node.name.raw != candidate.name:
         return False
@@ -445,7 +450,7 @@ def _finish_join(service: InstalledService, name: str, signing: SelfSigning | No
     else:
         with progress(f"starting {service.name}.service"):
             if signing is None:
-                service.await_start()  # or a slow host would use up the time for its first tunnel
+                service.await_start()  # so that a slow start doesn't count against WAIT_S
             else:
                 signing.sign_once_running()
         _wait_for_tunnel(service, WAIT_S)
@@ -491,7 +496,7 @@ def _warn_of_closed_ingress(candidate: _Candidate) -> None:
     is_gateway = bool(settings.parse("routes"))
     for _, text in ingress.judge(rules, has_owner=has_owner, is_gateway=is_gateway):
         warn(text)
-    if rules:  # with allow=none, `judge` has said nothing
+    if rules:  # gossip needs its port even with allow=none, for which `judge` reports no closed ports
         for text in ingress.find_closed_gossip(settings.parse("cluster-port")):
             warn(text)
 
@@ -562,12 +567,13 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
         return False  # a contact may yet hand this node a certificate that it was given earlier
 
     status = complete_remedies(status, service.daemon)
+    # The problem of a missing approval is recognised by the owner's command in its fix.
     approval_problems = [problem for problem in status.problems if "command" in problem.values]
     if not approval_problems:
         return False
 
     values = approval_problems[0].values
-    if "approval" in values:
+    if "approval" in values:  # the short form, with a fingerprint instead of the keys
         how = f"this:\n    wesher-owner {values['approval']}"
     else:
         how = f"`wesher-owner add NAME` for this host, or this:\n    {values['command']}"
@@ -586,7 +592,8 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     if not answering:
         return False
 
-    # The new status only comes once the names of the working tunnels resolve, which the next command may rely on.
+    # The daemon holds back its status until the names of the answering peers resolve. The user's next command may rely
+    # on those names.
     status = service.read_status()
     if status is None:
         return False

@@ -203,16 +203,19 @@ def _switch_to_key_file(key_file: str, daemon: Daemon) -> None:
 
 
 def _distribute_and_activate_key(grace: float, without: tuple[str, ...], wait: float, daemon: Daemon) -> Rotation:
-    """Start a rotation, wait until the nodes have its key, and tell them to use it.
+    """Start a rotation, wait until the nodes have its key, and tell them to use it. The nodes in `without` are not
+    waited for.
 
-    If another key supersedes it, start over. Raises CommandError after _MAX_ATTEMPTS, or if a node takes too long.
+    If another key supersedes ours, start over. Raises CommandError after _MAX_ATTEMPTS, or if a node takes too long.
     """
     attempts_left = _MAX_ATTEMPTS
     while True:
         rotation = _start_rotation(grace, daemon, dry_run=False)
         fingerprint = str(rotation.fingerprint)
         try:
-            _wait_for_key(fingerprint, "without", "have the new key", without, wait, daemon)
+            _wait_for_key(
+                fingerprint, lacking="without", what="have the new key", skipped=without, wait=wait, daemon=daemon
+            )
             _activate_key(fingerprint, without, wait, daemon)
             return rotation
         except _KeyReplacedError:
@@ -261,12 +264,12 @@ def _activate_key(fingerprint: str, without: tuple[str, ...], wait: float, daemo
 
 
 def _wait_for_key(
-    fingerprint: str, lacking: _Lacking, what: str, without: tuple[str, ...], wait: float, daemon: Daemon
+    fingerprint: str, lacking: _Lacking, what: str, skipped: tuple[str, ...], wait: float, daemon: Daemon
 ) -> None:
-    """Show progress until no node outside `without` is `lacking` this key. Raises CommandError after `wait` seconds, or
-    if the key is superseded."""
+    """Show progress until the key's field `lacking` lists no nodes, apart from the `skipped` ones. `what` is the goal,
+    such as "have the new key". Raises CommandError after `wait` seconds, or if the key is superseded."""
     find_late = partial(_find_lagging_nodes, fingerprint, lacking, daemon)
-    missing = wait_for_nodes(find_late, what, wait, without)
+    missing = wait_for_nodes(find_late, what, wait, skipped)
     if missing:
         names = abbreviate_list(missing, MAX_NAMES)
         raise CommandError(

@@ -147,6 +147,7 @@ def _change_settings(
             plan = plan_changes(unit, file, parse_changes(words, settings.variables))
             _carry_out(unit, file, plan, may_relay=lambda _: True, check=check, force=force)
         else:
+            # --check changes nothing, so it may show a plan that would need --open.
             plan = _plan_mesh_file(unit, file, settings, mesh, may_open=may_open or check)
             _carry_out(unit, file, plan, may_relay=mesh.may_relay, check=check, force=force)
 
@@ -176,8 +177,9 @@ def _plan_mesh_file(
 ) -> SettingsPlan:
     """Plan the changes that give this node its settings from a mesh file.
 
-    Only a host that is in no mesh yet also takes its identity from the file. Without `may_open`, raises CommandError if
-    the plan turns filtering off, or leaves a new host without access rules because the file overlooks it.
+    Only a host that is in no mesh yet also takes its identity from the file. `may_open` permits a node without access
+    rules. If it is False, raises CommandError if the plan turns filtering off, or if a new host would have no rules
+    although the file has some for other nodes.
     """
     name = find_own_name(settings)
     is_new = not is_member(settings)
