@@ -191,7 +191,8 @@ def _is_advertised_here(accepted: ListedSubnet, status: NodeStatus | PublicStatu
 def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]:
     """Yield the table of the nodes that wait for approval, and how to approve one.
 
-    The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked.
+    The fingerprints are left out on purpose: an owner who copied one from here, rather than from the node itself, might
+    approve an impostor.
     """
     if not status.waiting:
         return
@@ -213,7 +214,7 @@ def _format_full_status(
     status: NodeStatus, max_width: int | None, *, access_rules: str, admitted: str, approval: str
 ) -> Iterator[Line]:
     """Yield the lines of `format_status`, followed by what the public view lacks: approvals, warnings about subnets,
-    and this node's guests."""
+    and this node's guests. `approval` is the result of `_describe_approval`."""
     yield from format_status(status, max_width, access_rules=access_rules, admitted=admitted)
     if approval:
         yield from wrap(f"another owner can approve this node too, with: wesher-owner {approval}", max_width)
@@ -368,7 +369,8 @@ def check_health(daemon: Daemon) -> HealthReport:
     firewall = _check_firewall(daemon, status, examiner, read_ingress, find_unforwarded)
     problems += firewall.problems
 
-    # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
+    # A mesh needs `--unsigned all` while it is getting its owner. So the agent doesn't report this problem itself,
+    # because `wesher set` undoes any change that causes a new one.
     if daemon.settings.find("unsigned") == "all":
         update_setup(service=find_helper_service(daemon.interface))
         problems.append(str(Fault.ACCEPTS_UNSIGNED()))
@@ -411,8 +413,8 @@ def _check_firewall(
 ) -> _FirewallReport:
     """Return what this host's firewall does to the mesh's traffic, and which peers seem to drop ours. The `examiner`
     must have tested the tunnels."""
-    # Root is gone by now, and the installation may be unreadable. This import needs no file, because the module also
-    # defines Ingress, so `check_health` has loaded it with ingress_rules.
+    # This process has dropped root, and may be unable to read wesher's files. The import still works, because
+    # `check_health` has already loaded the module by importing ingress_rules.
     from wesher.common.access.ingress import Severity  # noqa: PLC0415
 
     access_rules = daemon.settings.get_text("allow")
@@ -591,7 +593,7 @@ def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus | PublicStatus) 
     gateway = _describe_gateway(accepted.gateway, states, is_unhealthy=accepted.unhealthy)
     other_gateways = [_describe_gateway(other.name, states, is_unhealthy=other.unhealthy) for other in accepted.others]
 
-    has_fault = gateway != str(accepted.gateway)
+    has_fault = gateway != str(accepted.gateway)  # a description is the bare name unless it lists faults
     urgency = URGENCY["suspect"] if has_fault else URGENCY["alive"]
     return urgency, (subnet, gateway, abbreviate_list(other_gateways) or "-")
 

@@ -170,9 +170,11 @@ def _list_own_guests(status: NodeStatus) -> list[GuestAddress]:
 
 
 def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> GuestAddress | None:
-    """Return the one of `guests` whose name or address is in `target`, or None. A node of the same name comes first.
+    """Return the one of `guests` that `target`, which is HOST[:PORT], refers to by name or address. Return None if
+    there is no such guest, or if HOST is a peer.
 
-    Raises CommandError if `target` is another guest of this node, or an unknown address in a network for guests.
+    Raises CommandError if HOST is a guest that this node serves but `guests` lacks, or an unknown address in a network
+    for guests.
     """
     host = target.partition(":")[0]
     if _is_peer(Name(host), status):

@@ -97,7 +97,8 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
     pairs_with_handshake = [pair for pair in pairs if pair.handshake_age_s is not None]
     old_pairs = [pair for pair in pairs_with_handshake if not pair.has_recent_handshake]
     idle_count = 0
-    if len(old_pairs) > min(_MAX_OLD_HANDSHAKES, len(pairs_with_handshake) // 10):
+    max_listed = min(_MAX_OLD_HANDSHAKES, len(pairs_with_handshake) // 10)
+    if len(old_pairs) > max_listed:
         # So many old handshakes mean that the mesh is idle, so they are only counted.
         idle_count = len(old_pairs)
         old_pairs = []
@@ -141,7 +142,8 @@ def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> 
         labels.append(f"{number:>{digits}}  {shorten(str(name), _MAX_NAME_CHARS)}")
 
     margin = max(map(len, labels)) + 2
-    has_room_for_gaps = max_width is None or margin + 2 * size <= max_width + 1
+    gap_count = size - 1
+    has_room_for_gaps = max_width is None or margin + size + gap_count <= max_width
     gap = " " if has_room_for_gaps else ""
     for position in range(digits):  # each label starts with its number, which is written downwards above its column
         yield " " * margin + gap.join(label[position] for label in labels)
