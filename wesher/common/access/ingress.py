@@ -129,8 +129,8 @@ class Ingress:
     ) -> Iterator[tuple[Severity, str]]:
         """Yield what the firewalls wrongly drop, given this node's access `rules`, with the severity and the fix.
 
-        The ports of `asserted` count as named by a rule. Unless filtering `is_in_force` already, no fix relies on the
-        rules.
+        `asserted` holds the mesh file's must-allow assertions, whose ports are checked like those of the rules.
+        `is_in_force` says whether the node already filters. If it doesn't, no fix suggests relying on the rules.
         """
         if self.drops_replies:
             yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
@@ -155,7 +155,7 @@ class Ingress:
                 ports = _describe(closed_ports)
                 diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
                 yield Severity.WARNING, str(diagnosis)
-            elif _is_majority(firewall.tcp) and not allows_only_named_ports:
+            elif _is_majority(firewall.tcp) and not allows_only_named_ports:  # it drops most TCP ports
                 ports = self._describe_open_ports(firewall)
                 diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
                 yield Severity.NOTE, str(diagnosis)

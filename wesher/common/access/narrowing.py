@@ -25,8 +25,8 @@ _ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes")
 def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
     """Return whether going from the `old` settings to the `new` ones does nothing but take access away.
 
-    Dropping an accepted subnet doesn't count, unless it is the guests' network, because this node's own packets for it
-    would then take another route. Raises ValueError if a setting is invalid.
+    Dropping an accepted subnet does more than that, because this node's own packets for it would then take another
+    route. The guests' network is the exception. Raises ValueError if a setting is invalid.
     """
     for name, option in SETTABLE.items():
         if name not in _ACCESS_SETTINGS and old.get(option.env_var, "") != new.get(option.env_var, ""):
@@ -40,12 +40,13 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
         return False
 
     for name in ("guests", "routes", "accept-routes"):
-        if not set(_read(new, name)) <= set(_read(old, name)):
+        added_items = set(_read(new, name)) - set(_read(old, name))
+        if added_items:
             return False
 
     dropped = [route.network for route in _read(old, "accept-routes") if route not in _read(new, "accept-routes")]
     dropped_guest_nets = select_guest_nets(dropped, _read(old, "guests"))
-    return dropped_guest_nets == dropped
+    return dropped_guest_nets == dropped  # no other subnet was dropped
 
 
 def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str]:
@@ -56,13 +57,14 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
     wanted_guests = set(_read(wanted, "guests"))
     guests = [guest for guest in _read(present, "guests") if guest in wanted_guests]
 
-    # A network that merely changes its size stays, or it would take the remaining guests with it.
+    # Keep a route that overlaps a wanted one. It merely changes its size, and the remaining guests still need it.
     routes = [route for route in _read(present, "routes") if _overlaps(route.network, _read(wanted, "routes"))]
 
-    # Only a network of guests is dropped from the accepted subnets; see `only_closes`.
+    # Keep every accepted subnet, except a guests' network that is no longer wanted; `only_closes` says why.
     accepted = []
     for route in _read(present, "accept-routes"):
-        if not _has_guests(route.network, present) or _overlaps(route.network, _read(wanted, "accept-routes")):
+        is_guest_net = _has_guests(route.network, present)
+        if not is_guest_net or _overlaps(route.network, _read(wanted, "accept-routes")):
             accepted.append(route)
 
     changes = _keep(present, "guests", guests)
@@ -84,7 +86,7 @@ def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[An
     usable_rules = [rule for rule in common_rules if _is_routed(rule, routes)]
     starts_filtering = not present_rules
     loses_subnet = len(usable_rules) < len(common_rules)
-    losses = list_gains(common_rules, present_rules)  # what going back to the present rules would gain
+    losses = list_gains(old=common_rules, new=present_rules)  # what the present rules allow and the common ones don't
     if starts_filtering or loses_subnet or any(losses):
         return {SETTABLE["allow"].env_var: describe_value(tuple(usable_rules)) or NO_RULES}
     return {}
@@ -93,11 +95,11 @@ def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[An
 def leaves_open(narrowed: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     """Return whether settings that `narrow` has produced still allow more than the `wanted` ones.
 
-    They do if a subnet should shrink, or if the guests' network should come from another node. Raises ValueError if a
-    setting is invalid.
+    That happens in two cases that `narrow` leaves alone: an advertised subnet is larger than the wanted one, or the
+    guests' network is accepted from other gateways than the wanted ones. Raises ValueError if a setting is invalid.
     """
     for route in _read(narrowed, "routes"):
-        whole_subnet = AccessRule("", (), route.network)
+        whole_subnet = AccessRule("", (), route.network)  # `_is_routed` only looks at the destination
         if not _is_routed(whole_subnet, _read(wanted, "routes")):
             return True
 
@@ -140,13 +142,17 @@ def _restrict_rule(rule: AccessRule, limits: Rules) -> Iterator[AccessRule]:
 
 
 def _intersect_pair(first: AccessRule, second: AccessRule) -> Iterator[AccessRule]:
-    """Yield the rule for what both allow, if there is anything. Patterns and networks either nest or are disjoint."""
+    """Yield the rule for what both rules allow, if there is anything.
+
+    If two name patterns overlap, one contains the other, so their intersection is the narrower one. The same goes for
+    two networks.
+    """
     names = [name for name in first.names if matches_name(second.names, name)]
     names += [name for name in second.names if matches_name(first.names, name) and name not in names]
     if not names:
         return
 
-    ports = first.ports or second.ports
+    ports = first.ports or second.ports  # a rule without ports allows them all
     if first.ports and second.ports:
         ports = intersect_ports(first.ports, second.ports)
         if not ports:
