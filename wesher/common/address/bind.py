@@ -50,7 +50,8 @@ def select_bind_address(
     if bind_addr is not None and not bind_addr.is_unspecified:
         return BindAddress(bind_addr, bind_addr.packed, "from --bind-addr")
 
-    wants_private = bind_addr is not None  # with a wildcard, the Go wesher advertises only private addresses
+    # Here, a `bind_addr` is a wildcard such as 0.0.0.0, with which the Go wesher advertises only private addresses.
+    wants_private = bind_addr is not None
     usable = list_usable_addresses(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
     if not usable:
         if bind_iface is not None:

@@ -36,7 +36,12 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class CurrentAddress:
-    """The advertised address, and where members have reached this node."""
+    """The advertised address, and where members have reached this node.
+
+    is_reached          whether a member has reached it at the advertised address
+    other_reached_ip    another of this host's addresses at which a member has reached it
+    former_ips          addresses that it has advertised before
+    """
 
     ip: Address
     is_reached: bool = False
@@ -62,9 +67,9 @@ def choose_address(
         return _replace_unusable(current.ip, host, live, remembered, is_held=is_held)
 
     untried = [address for address in host.direct if address not in current.former_ips]
-    ipv4 = _find_ipv4(current.ip, host, live, untried)
-    if ipv4 is not None:
-        return ipv4
+    ipv4_replacement = _find_ipv4(current.ip, host, live, untried)  # only an IPv6 address can have one
+    if ipv4_replacement is not None:
+        return ipv4_replacement
     if current.is_reached:
         return None
     return _replace_unreached(current, host, live, remembered, untried)
@@ -96,27 +101,30 @@ def _replace_unreached(
 ) -> Address | None:
     """Return the replacement for an address at which no member has reached this host, or None to keep it.
 
-    The candidates are another address at which members have reached it, and the source address of packets to them."""
+    There are two candidates: another address at which members have reached the host, and the source address that the
+    kernel chooses for packets to them, if that is among the `untried` addresses."""
     advertised = current.ip
     live_sources = [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]
-    source = None
+    new_source = None  # stays None if the kernel already sends to a live member from the advertised address
     if advertised not in live_sources:
-        source = find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
+        new_source = find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
 
     reached = current.other_reached_ip
     if reached is not None:
-        # On one link, the kernel's choice is better: the other address may be temporary, or belong to a service.
-        kernel_choice = source or advertised
+        # If both candidates are on the same link, prefer the kernel's choice, because the reached address may be
+        # temporary, or belong to a service.
+        kernel_choice = new_source or advertised
         if reached in host.usable and not is_same_link(reached, kernel_choice):
             return reached
-        return source
+        return new_source
 
-    # Some members have no IPv6, so an IPv4 address stays until a member has reached this host only by IPv6.
-    if source is not None and advertised.version == 4 and source.version == 6:
-        has_member_on_link = any(is_same_link(source, member.ip) for member in live)
+    # Some members have no IPv6. So don't trade IPv4 for an IPv6 address on a live member's link, until a member has
+    # reached this host only by IPv6, which is the case above.
+    if new_source is not None and advertised.version == 4 and new_source.version == 6:
+        has_member_on_link = any(is_same_link(new_source, member.ip) for member in live)
         if has_member_on_link:
             return None
-    return source
+    return new_source
 
 
 def _find_ipv4(advertised: Address, host: Host, live: Sequence[Endpoint], untried: Sequence[Address]) -> Address | None:
@@ -140,8 +148,10 @@ def find_best_source(
     *,
     version: int,
 ) -> Address | None:
-    """Return the candidate that is the source address towards the most members, in the first of `groups` that has any.
-    The given IP `version` is preferred, unless NAT would hide that address from the member."""
+    """Return the best of the `candidates` from which this host sends to members, or None if it uses none of them.
+
+    The `groups` of members are tried in order, until one is reached from a candidate. The preference is first for an
+    address that NAT doesn't hide, then for the IP `version`, and then for the one that leads to the most members."""
     for group in groups:
         counts = _count_routes(group, find_source, candidates)
         if counts:

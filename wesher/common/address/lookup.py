@@ -26,12 +26,15 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
     still has it: members know this node by it, and Go 0.2.6 refuses a new one for a minute, even after a leave."""
     if config.is_address_fixed:
         return config.advertised_addr, ""
-    if saved.local_node is None and saved.meta_format:  # the Go wesher's state; it chose by the same rules
+    is_go_state = saved.local_node is None and bool(saved.meta_format)
+    if is_go_state:  # the Go wesher chose its address by the same rules as `config`
         return config.advertised_addr, "the Go wesher advertised this address"
     if saved.local_node is None or not saved.local_node.gossip_addr:
         return None
 
     last_address = encode_address(ip_address(saved.local_node.gossip_addr))
+
+    # An address that counts as reached, with no members to consider, is only replaced if it is no longer usable.
     current = CurrentAddress(make_endpoint(last_address, 0).ip, is_reached=True)
     if find_better_address(config, interfaces, current, live=(), remembered=()) is not None:
         return None
@@ -44,8 +47,8 @@ def choose_advertised_address(
     """Return the address from which this host reaches the contacts, or else the saved members, and the reason. If the
     address in `config` is just as good, return that with an empty reason.
 
-    A node whose address was translated stays with that IP version. It still answers at its public address, so the
-    members would refuse another one."""
+    If NAT translated a public address to this host in the last run, only contacts and members of that IP version are
+    considered. The node still answers at that public address, so the members would refuse another one."""
     guess = CurrentAddress(make_endpoint(config.advertised_addr, 0).ip)
     nodes = saved.nodes
     if saved.local_node is not None and saved.local_node.translated_addr:
