@@ -46,8 +46,10 @@ def find_approved_name(
 def _list_candidates(
     saved: Sequence[SignedStatement], public_key: bytes, token_names: Container[str] | None
 ) -> Iterator[Certificate]:
-    """Yield the saved certificates for `public_key`, without checking any signature. They first come alone, as if an
-    owner had signed them, and then once with each saved token that covers them."""
+    """Yield the saved certificates for `public_key`, without checking any signature.
+
+    Each is first yielded alone, as if an owner had signed it, and later chained to each saved token that covers it.
+    Unless `token_names` is None, only the certificates for those node names are chained to tokens."""
     certificates = []
     tokens = []
     for signed in dict.fromkeys(saved):  # without duplicates

@@ -136,11 +136,17 @@ def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token 
 
     with suppress(ValueError):  # not an address, or not the first of a network
         if kind == TOKEN and tail:  # the tail is: prefix length | network address
-            return Token(public_key, name, ip_network((tail[1:], tail[0])))
+            prefix_length = tail[0]
+            address = tail[1:]
+            return Token(public_key, name, ip_network((address, prefix_length)))
+
         if kind == EXPIRING_TOKEN and len(tail) > EXPIRY_SIZE:  # prefix length | network address | expiry
             expires_at = int.from_bytes(tail[-EXPIRY_SIZE:])
             if expires_at:
-                return Token(public_key, name, ip_network((tail[1:-EXPIRY_SIZE], tail[0])), expires_at)
+                prefix_length = tail[0]
+                address = tail[1:-EXPIRY_SIZE]
+                return Token(public_key, name, ip_network((address, prefix_length)), expires_at)
+
         if kind == CERTIFICATE:  # gossip key | overlay address
             return Certificate((signed,), name, public_key, tail[:_KEY_BYTES], ip_address(tail[_KEY_BYTES:]))
     return None

@@ -180,7 +180,7 @@ def _parse_invitation(fields: Any) -> Invitation:
     # The optional items that remain are a grant's range and expiry, or else the new node's name.
     grant = None
     node_name = ""
-    if prefix:
+    if prefix:  # only a token with which machines admit themselves has a name prefix
         addresses, *expiry = optional
         grant = Grant(
             prefix=parse_pattern(prefix + "*"),
