@@ -581,7 +581,8 @@ def parse_access_rule(text: str) -> AccessRule:
     assert parts is not None  # noqa: S101 - every part is optional
 
     names = parts["names"].split("+")
-    if any(re.fullmatch(r"[0-9-]+", name) for name in names):  # `web*:80,443` would open everything to a node 443
+    # Refuse a name that looks like ports. The typo `web*:80,443` would be two rules, and open all ports to a node 443.
+    if any(re.fullmatch(r"[0-9-]+", name) for name in names):
         raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
 
     port_ranges: tuple[tuple[int, int], ...] = ()
