@@ -296,7 +296,7 @@ def _read_guest(settings: dict[str, str]) -> Guest | None:
             address=address,
             reach=_parse_networks(settings.get("reach", "")),
             names=settings.get("names", ""),
-            has_exit=settings.get("exit") == "yes" and address.version == 4,
+            has_exit=settings.get("exit") == "yes" and address.version == 4,  # Internet access is IPv4 only
             excepted=_parse_networks(settings.get("except", "")),
             is_from_file=settings.get("origin") == _FROM_FILE,
             expires_at=expiry.from_text(settings["expires"]) if "expires" in settings else None,

@@ -36,7 +36,8 @@ def judge(
 ) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
     """Check links, sysctls and other programs' firewalls. Return a verdict per subnet, and warnings with fixes.
 
-    The firewalls are only read if the caller doesn't pass their `blockers`.
+    The verdicts are keyed by the mesh's interface and the subnet, and Fault.ACCEPTED means that nothing is wrong.
+    `blockers` are what other firewalls do to drop our packets. If it is None, they are looked up here.
     """
     verdicts = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED)
     warnings = []
@@ -97,7 +98,8 @@ def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
 def _list_guest_flows(plan: Forwarding, interfaces_by_subnet: Mapping[Network, frozenset[str]]) -> Iterator[Flow]:
     """Yield each guest's connections to the networks in its reach, to the Internet and to the name server.
 
-    The mesh file's guests count as one source, so that a fix also holds for the next guest.
+    A guest from the mesh file gets the whole guests' network as its source, so that a firewall fix that is suggested
+    for it also covers guests that are added later.
     """
     has_exit = any(guest.has_exit for guest in plan.guests)
     uplinks = read_uplinks(4) if has_exit else set()
@@ -108,20 +110,21 @@ def _list_guest_flows(plan: Forwarding, interfaces_by_subnet: Mapping[Network, f
             source = plan.guests_net
 
         for target in guest.reach:
-            yield Flow(GUESTS_INTERFACE, source, target, _find_guest_exits(plan, target, interfaces_by_subnet))
+            outgoing_interfaces = _find_outgoing_interfaces(plan, target, interfaces_by_subnet)
+            yield Flow(GUESTS_INTERFACE, source, target, outgoing_interfaces)
         if guest.has_exit and uplinks:
             yield Flow(GUESTS_INTERFACE, source, _INTERNET, frozenset(uplinks))
         if guest.names and plan.guests_address:
-            yield Flow(GUESTS_INTERFACE, source, ip_network(plan.guests_address), frozenset(), hook="input")
+            yield Flow(GUESTS_INTERFACE, source, ip_network(plan.guests_address), exits=frozenset(), hook="input")
 
 
-def _find_guest_exits(
+def _find_outgoing_interfaces(
     plan: Forwarding, target: Network, interfaces_by_subnet: Mapping[Network, frozenset[str]]
 ) -> frozenset[str]:
     """Return the interfaces through which a guest's packets for `target` leave.
 
-    These are the exits of this node's subnets that overlap it. The tunnels count too if it overlaps an overlay net, or
-    if it overlaps none of those subnets.
+    These are the interfaces of each subnet that overlaps `target`. The tunnels of the guests' meshes are added if
+    `target` overlaps an overlay net, or if no subnet overlaps it.
     """
     interfaces: set[str] = set()
     for subnet, subnet_interfaces in interfaces_by_subnet.items():

@@ -53,8 +53,8 @@ _RULE: Final = (
 
 
 def engage(guests: Collection[Address]) -> None:
-    """Add whatever is missing of the rule and the routes, which last as long as the guests' link. Raises OSError if
-    that link is down, or the kernel refuses."""
+    """Add a route for each guest, and make sure that our routing rule comes first. The routes last as long as the
+    guests' link. Raises OSError if that link is down, or the kernel refuses."""
     link = socket.if_nametoindex(GUESTS_INTERFACE)
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         for guest in guests:
@@ -64,7 +64,8 @@ def engage(guests: Collection[Address]) -> None:
         if _is_ours_first(rules, guests):
             return
 
-        # Our rule is missing, or a VPN that has started since has put its rules first.
+        # Our rule is missing, or a VPN that started later has put its rules first. Add ours at the front, and then
+        # delete any older copies of it.
         routing.change(rtnetlink.NEW_RULE, _RULE, CREATE)
         for rule in rules:
             if _is_ours(rule):

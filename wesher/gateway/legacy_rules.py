@@ -104,7 +104,7 @@ def parse_legacy(table: LegacyTable) -> dict[str, list[Rule]]:
             chains[chain_names[offset]] = rules
 
         conditions = " ".join([*_translate_header(header, table.version), *_translate_matches(matches)])
-        if isinstance(verdict, int) and verdict in chain_names:
+        if isinstance(verdict, int) and verdict in chain_names:  # the verdict is the offset of a chain
             action = "goto" if header.flags & _GOTO_FLAG[table.version] else "jump"
             rules.append(Rule(conditions, action, target=chain_names[verdict]))
         elif verdict in _ACTIONS:
@@ -122,14 +122,14 @@ def _decode_entries(table: LegacyTable) -> tuple[list[_Entry], dict[int, str]]:
         target_start = start + header.target_at
         (target,) = _read_extensions(table.entries[target_start:end])
         target_name, _, target_data = target
-        if target_name == "ERROR":  # a chain begins after this entry
+        if target_name == "ERROR":  # not a rule: this entry holds the name of the chain that begins after it
             chain_names[end] = _decode(target_data)
             continue
 
         matches = table.entries[start + layout.size : target_start]
         if target_name:
             verdict = target_name
-        else:
+        else:  # the standard target has no name, and holds a negative code or the offset to jump to
             (verdict,) = _VERDICT.unpack_from(target_data)
         entries.append(_Entry(start, header, matches, verdict))
     return entries, chain_names

@@ -214,7 +214,13 @@ def _list_jump_targets(family: str, forwarding: Forwarding) -> Iterator[_Chain]:
 def _list_optional_chains(
     family: str, forwarding: Forwarding, translated: Mapping[Address, Address]
 ) -> Iterator[_Chain]:
-    """Yield those of the chains `naming`, `returning`, `keeping` and `vouching` that are needed."""
+    """Yield the chains that only some hosts need.
+
+    naming      redirects the guests' DNS queries to their name server
+    returning   completes the translation of this node's public address (see `_list_web_rules`)
+    keeping     keeps the source addresses of the mesh file's guests from being masqueraded
+    vouching    lets other nodes trust those addresses
+    """
     queries = _match_queries(family, forwarding)
     if queries:
         # This comes before Docker's rules, in case a container has port 53.
@@ -230,7 +236,8 @@ def _list_optional_chains(
 
     file_guests = [guest for guest in forwarding.guests if guest.is_from_file]
     if file_guests:
-        # Only the first translation counts, even if it changes nothing. A mere `accept` would leave it to the next.
+        # Translate each address to itself, because only the first SNAT counts. After a mere `accept`, a later chain
+        # could still masquerade the packet.
         keeping = [f"{_match_guests(file_guests)} oifname {_format_tunnels(forwarding.overlays)} snat to ip saddr"]
         yield _Chain("keeping", keeping, "nat hook postrouting priority srcnat - 10")
 
@@ -272,7 +279,9 @@ def _list_arriving_rules(
     if queries:
         yield f"{queries} accept"
     if forwarding.guests_net:
-        # The guests' network is among the subnets only for the sake of replies, and this host has an address in it.
+        # Drop new connections to the guests' network. The rules above would let them pass, because that network is
+        # among the subnets (for the sake of replies), and this host has an address in it. If a mesh file manages the
+        # guests, this applies to every sender but this host, and otherwise to the other nodes.
         senders = '!= "lo"' if forwarding.guests_mesh else _format_tunnels(forwarding.overlays)
         yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
@@ -351,13 +360,16 @@ def _list_guest_rules(
     if not forwarding.guests:
         return
 
-    # To reach the overlay net is to reach its nodes, and not whatever else has an address there: neither a host outside
-    # the tunnels, nor another interface of this host.
+    # A guest that may reach the overlay net may only reach the nodes in it. A host outside the tunnels, or another
+    # interface of this host, can have an address there too. Those are only allowed in networks that root has named.
     named_networks = {guest.address: _list_named_networks(guest, forwarding) for guest in forwarding.guests}
-    yield _make_reach_rule(family, named_networks, f"fib daddr type != local fib daddr oifname != {tunnels} ")
-    addresses_inside = _select_in_overlay_nets(family, own_addresses, forwarding.overlays)
-    if addresses_inside:
-        yield _make_reach_rule(family, named_networks, f"{family} daddr {_format_set(addresses_inside)} ")
+    to_host_outside_tunnels = f"fib daddr type != local fib daddr oifname != {tunnels} "
+    yield _make_reach_rule(family, named_networks, to_host_outside_tunnels)
+
+    own_addresses_in_overlay = _select_in_overlay_nets(family, own_addresses, forwarding.overlays)
+    if own_addresses_in_overlay:
+        to_other_interface = f"{family} daddr {_format_set(own_addresses_in_overlay)} "
+        yield _make_reach_rule(family, named_networks, to_other_interface)
 
 
 def _list_named_networks(guest: Guest, forwarding: Forwarding) -> list[Network]:
@@ -400,7 +412,10 @@ def _name_access_chains(forwarding: Forwarding) -> dict[str, Sequence[AccessRule
 
 
 def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule]) -> Iterator[str]:
-    """Yield a chain that drops what a node with the guest's name couldn't send. The guest's reach still applies."""
+    """Yield a chain that applies the `access_rules` to each guest as if it were a node of that name.
+
+    A packet that a rule allows, or a ping to this host, returns to `arriving`, which still checks the guest's reach.
+    """
     icmp = "icmp" if family == "ip" else "icmpv6"
     yield f"fib daddr type local {icmp} type echo-request return"
 
@@ -457,10 +472,13 @@ def _make_exit_rule(forwarding: Forwarding) -> str:
 def _list_web_rules(forwarding: Forwarding, translated: Mapping[Address, Address]) -> Iterator[str]:
     """Yield the rules that let guests with an exit reach a website at this node's own public address.
 
-    If the address is translated, their packets must not go out to it: some clouds drop them, and a router may answer
-    with its own settings page. So we translate it ourselves. A plain DNAT would hide the packet from the rules that
-    publish containers' ports, because only the first DNAT counts. Instead, the destination is merely overwritten here,
-    and `returning` records that for the replies, unless one of those rules has taken over by then.
+    Behind NAT, `translated` maps the public (outer) address to this host's own (inner) one. The guests' packets must
+    not go out to the outer address: some clouds drop them, and a router may answer with its own settings page. So we
+    translate it ourselves.
+
+    Only the first DNAT counts, so one here would disable the rules that publish containers' ports. Instead, this merely
+    overwrites the destination. If no container's rule matches, the chain `returning` then adds the DNAT that the
+    replies need.
     """
     guests = [guest for guest in forwarding.guests if guest.has_exit]
     to_web = f"meta l4proto {{ tcp, udp }} th dport {_format_set(WEB_PORTS)}"
@@ -542,8 +560,8 @@ def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
 def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Iterator[str]:
     """Yield the chain `vouching`, which lets other nodes trust the addresses of the mesh file's `guests`.
 
-    Those guests get only replies. They enter only their own mesh, and only under their own addresses, which nobody else
-    can use. The chain sees this host's own packets too, after all translations.
+    Nothing but replies is sent to those guests. Their packets may enter no mesh but their own, and must keep their
+    source addresses, which nobody else can use. The chain runs after all NAT, and sees this host's own packets too.
     """
     link = _quote(GUESTS_INTERFACE)
     tunnels = _format_tunnels(forwarding.overlays)
@@ -551,9 +569,9 @@ def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Ite
 
     if guests:
         addresses = _format_addresses(guests)
-        # A guest that the file has adopted may still have connections under this node's address.
-        for end in ("iifname", "oifname"):
-            yield f"{end} {tunnels} ct status snat ct original ip saddr {addresses} drop"
+        # Drop the masqueraded connections that a guest may still have from before the mesh file managed it.
+        for direction in ("iifname", "oifname"):
+            yield f"{direction} {tunnels} ct status snat ct original ip saddr {addresses} drop"
         yield f"{_match_guests(guests)} oifname {_quote(forwarding.guests_mesh)} accept"
         yield f"oifname != {link} ip daddr {addresses} drop"  # while the link is down, they would leave unencrypted
 

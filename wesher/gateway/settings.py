@@ -35,12 +35,13 @@ def read_forwarding(
     Raises UserError if a file is invalid or can't be read; see `read_overlays` for `mistakes`.
     """
     configured = list(read_overlays(mistakes))
+    main_interface = configured[0].interface  # that of wesher.service
     overlays = {overlay.interface: overlay for overlay in configured}
 
     if interface is not None or routes is not None:
-        main_overlay = overlays[configured[0].interface]  # that of wesher.service
-        interface = interface or main_overlay.interface
-        overlays.setdefault(interface, Overlay(interface, main_overlay.net))
+        interface = interface or main_interface
+        if interface not in overlays:  # no settings file describes it, so assume the main mesh's overlay net
+            overlays[interface] = Overlay(interface, overlays[main_interface].net)
         if routes is not None:
             overlays[interface] = overlays[interface]._replace(subnets=_get_subnets(routes))
 
@@ -55,30 +56,30 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
     """Return the plan for these meshes and for the guests in the guests' file. Raises ValueError if that is damaged."""
     text = _read_file(GUESTS_FILE)
     guests = read_guests(text)
-    address = None
+    name_server_address = None
     if any(guest.names for guest in guests):
-        address = read_link(text).address.ip
+        name_server_address = read_link(text).address.ip
 
-    net = None
-    mesh = ""
+    guests_net = None
+    guests_mesh = ""
     claim = read_claim(text)
-    if claim:
-        claimant = _read_overlay(Instance.of_unit(claim.unit), mistakes)
-        mesh = claimant.interface
-        if not any(overlay.interface == mesh for overlay in overlays):  # its service may be disabled
-            overlays = [*overlays, claimant._replace(subnets=())]
-        net = read_link(text).address.network
+    if claim:  # a mesh file manages the guests, so they belong to its mesh
+        managing_overlay = _read_overlay(Instance.of_unit(claim.unit), mistakes)
+        guests_mesh = managing_overlay.interface
+        if not any(overlay.interface == guests_mesh for overlay in overlays):  # its service may be disabled
+            overlays = [*overlays, managing_overlay._replace(subnets=())]
+        guests_net = read_link(text).address.network
     else:
-        with suppress(ValueError):
-            net = read_link(text).address.network
+        with suppress(ValueError):  # the file may be missing, or describe no link
+            guests_net = read_link(text).address.network
 
     return Forwarding(
         overlays=overlays,
         guests=guests,
         guests_port=read_port(text),
-        guests_address=address,
-        guests_net=net,
-        guests_mesh=mesh,
+        guests_address=name_server_address,
+        guests_net=guests_net,
+        guests_mesh=guests_mesh,
     )
 
 
@@ -123,8 +124,11 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
 
 
 def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overlay:
-    """Return the mesh that the instance's settings describe. See `read_overlays` for `mistakes`, which only root may
-    use."""
+    """Return the mesh that the instance's settings describe. Raises UserError if they are invalid.
+
+    If this process is root and `mistakes` is a list, append the error to it instead, and return the mesh as the present
+    plan has it, or else one with the default overlay net and no subnets.
+    """
     settings = instance.read_settings()
     defaults = Settings({})
     interface = instance.name or defaults.parse("interface")  # in case the setting is invalid
@@ -149,7 +153,8 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
 
 
 def _is_in_use(instance: Instance) -> bool:
-    """Return whether a mesh of this name runs or is meant to. Otherwise the file is only a backup, like wesher-old."""
+    """Return whether the instance is running or is meant to. If not, its settings file is just a backup, such as
+    /etc/default/wesher-old."""
     try:
         parse_interface(instance.name)
     except ValueError:
@@ -162,12 +167,12 @@ def _is_in_use(instance: Instance) -> bool:
     try:
         unit = show_unit(instance.get_unit(), "UnitFileState", "ActiveState", "Job")
     except UserError:
-        return True  # the firewall would not restrict the nodes of a mesh that it doesn't know
-    is_waiting = unit["Job"] not in ("", "0")
+        return True  # if in doubt, include the mesh, or the firewall would not restrict its nodes
+    has_queued_job = unit["Job"] not in ("", "0")
     if unit["UnitFileState"] == "enabled":
         return True
     is_running = unit["ActiveState"] not in ("inactive", "failed")
-    return is_running or is_waiting
+    return is_running or has_queued_job
 
 
 def _get_subnets(routes: Sequence[Route]) -> list[Network]:

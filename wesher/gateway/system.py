@@ -81,7 +81,8 @@ def _list_table(version: int) -> str:
 def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
     """Bring the sysctls and the rules in line with `forwarding`. Raises UserError if they can't be changed.
 
-    Return True if forwarding had to stay on only because another program may have come to rely on it.
+    Return True if wesher no longer needs forwarding for an IP version, but has left it on because another program may
+    have come to rely on it.
     """
     is_still_needed = False
     for version in VERSIONS:
@@ -101,8 +102,11 @@ def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bo
 
 
 def _update_interlock(guests: Collection[Address]) -> None:
-    """Engage the interlock (interlock.py) once the guests' link is up, and release it once the link is gone. Raises
-    UserError if the kernel refuses."""
+    """Engage the interlock once the guests' link is up, and release it once the link is gone. Raises UserError if the
+    kernel refuses.
+
+    The interlock is a routing rule that cuts the guests off whenever wesher's nftables table is missing.
+    """
     if GUESTS_INTERFACE not in _list_interfaces(4):
         interlock.release()
         return
@@ -115,7 +119,8 @@ def _update_interlock(guests: Collection[Address]) -> None:
     try:
         interlock.engage(guests)
     except OSError as error:
-        is_link_changing = error.errno in (None, errno.ENODEV, errno.ENETDOWN)  # it is just coming or going
+        # The link may be just coming or going. If it doesn't exist, `if_nametoindex` fails without an errno.
+        is_link_changing = error.errno in (None, errno.ENODEV, errno.ENETDOWN)
         if not is_link_changing:
             raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
 
@@ -127,12 +132,14 @@ def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, 
     docstring). `closed` are the ones that an earlier run has recorded.
     """
     is_off = not is_forwarding(version)
-    if os.path.exists(_RANCHER):
+    if os.path.exists(_RANCHER):  # a Kubernetes node may forward between any interfaces
         closed = set()
-    elif is_off and not closed:  # after `sysctl --system`, the containers that came since must keep working
-        closed = {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
     elif closed:
+        # Keep the earlier list even if `sysctl --system` has turned forwarding off again. A fresh list would include
+        # the interfaces of containers that have started since, which must keep working.
         closed |= read_uplinks(version)
+    elif is_off:
+        closed = {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
 
     tables.load(version, _build_table_for_host(version, forwarding, exits, closed))
     _write_closed(version, closed)
@@ -156,14 +163,16 @@ def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, cl
 
 
 def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[str]) -> bool:
-    """Remove the rules, turn forwarding off if wesher turned it on, and return True.
+    """Undo `_enable`: turn forwarding off if wesher turned it on, and remove the rules. Return False if forwarding has
+    to stay on instead.
 
-    If a new interface has appeared, it may belong to a container engine that needs forwarding. In that case, only keep
-    the old interfaces closed, and return False. As long as the guests' link exists, a table stays to block them.
+    It has to if an interface has appeared since wesher turned it on, because that may belong to a container engine. The
+    table then goes on blocking the `closed` interfaces. A table also stays for as long as the guests' link exists.
     """
     interfaces = _list_interfaces(version)
     if closed:  # wesher has turned forwarding on
-        new_interfaces = interfaces - closed - forwarding.list_interfaces()
+        known_interfaces = closed | forwarding.list_interfaces()
+        new_interfaces = interfaces - known_interfaces
         if new_interfaces:
             tables.load(version, build_table(version, forwarding, closed, {}))
             return False

@@ -79,9 +79,10 @@ def watch() -> None:
 
 
 def _follow_plan(keeper: _Keeper | None) -> _Keeper | None:
-    """Return the keeper of the latest plan, or None if there is no plan. The caller holds the lock.
+    """Return the object that maintains the latest plan, or None if there is no plan. The caller holds the lock.
 
-    The present `keeper` is replaced if `wesher gateway` has written a new plan, or if a helper has other access rules.
+    That is still `keeper`, unless `wesher gateway` has written a new plan, or a running helper's access rules differ
+    from those in the plan. In the second case, the plan is first rewritten with the helper's rules.
     """
     stamp = state.read_plan_stamp()
     if stamp is None:
@@ -112,14 +113,17 @@ class _Keeper:
         self._exits: Exits = {}
         self._flows: Sequence[Flow] = ()
         self._blockers: Sequence[Blocker] = ()
-        self._doubts: Sequence[str] = ()  # why the firewall's rules couldn't be read
+        self._listing_errors: Sequence[str] = ()  # why other programs' rules couldn't be read
 
         self._legacy_tables: object = None
         self._polled_at = time.monotonic()
 
     def maintain(self, changed: _Changed) -> Sequence[str]:
-        """React to what has changed, renew the verdicts, and return the warnings. Raises UserError if the rules, the
-        sysctls or the verdicts can't be written."""
+        """React to what has changed, record whether forwarding works for each subnet, and return the warnings.
+
+        A change stays pending until its budget of CPU time allows handling it. Raises UserError if the rules, the
+        sysctls or the verdicts can't be written.
+        """
         self._pending |= changed
         with recording_verdicts(self.plan) as verdicts:
             if _Changed.OWN_TABLE in changed:
@@ -136,7 +140,7 @@ class _Keeper:
 
             new_verdicts, warnings = judge(self.plan, self._exits, self._blockers)
             verdicts.update(new_verdicts)
-        return [*warnings, *self._doubts]
+        return [*warnings, *self._listing_errors]
 
     def _is_forwarding_off(self) -> bool:
         return not all(is_forwarding(version) for version in self._versions)
@@ -161,9 +165,9 @@ class _Keeper:
             with self._handle(_Changed.FIREWALL, self._firewall_budget):
                 self._poll_legacy_tables()  # so that the next poll compares with what is judged now
                 self._blockers = list(find_blockers(self._flows))
-                self._doubts = ()
+                self._listing_errors = ()
         except ListingError as error:
-            self._doubts = [str(error)]
+            self._listing_errors = [str(error)]
             self._firewall_budget.postpone(time.monotonic() + _LISTING_RETRY_S)
 
     def _poll_legacy_tables(self) -> None:
@@ -206,7 +210,8 @@ def _wait_for_changes() -> Iterator[_Changed]:
 
             changed = _classify_firewall_changes(_drain(firewall))
             now = time.monotonic()
-            has_network_changed = _drain(routing) != []  # lost notifications count too
+            notifications = _drain(routing)  # None if some were lost
+            has_network_changed = notifications is None or len(notifications) > 0
             if has_network_changed or now >= reviewed_at + _REVIEW_INTERVAL_S:
                 changed |= _Changed.NETWORK
                 reviewed_at = now

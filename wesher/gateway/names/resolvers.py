@@ -24,6 +24,9 @@ from wesher.gateway.names.answers import Names, encode_addresses, encode_failure
 def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network], nodes: Names) -> bytes:
     """Return the response to `message` for a guest that may reach the networks in `reach`.
 
+    A *host-only* address, such as 127.0.1.1, would lead the guest to itself or nowhere. If the resolvers answer with
+    one, it is left out, or the servers behind them are asked instead.
+
     The resolvers are asked over the same `kind` of socket as the guest has used, so a truncated answer makes the guest
     itself switch to TCP. Raises OSError if this host's files or addresses can't be read.
     """
@@ -35,14 +38,15 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
     response = ask_in_turn(query, message, kind, resolvers, _is_success)
     if response is None:
         return encode_failure(query)
-    if response.has_alias and _leads_to_node(response, nodes):  # the resolver may have followed it into /etc/hosts
+    if response.has_alias and _leads_to_node(response, nodes):  # the resolver may have followed a CNAME into /etc/hosts
         public_message = _find_public(query, message, kind, nodes)
         return public_message or response.message
 
     unreachable = _list_unreachable_addresses(response, reach)
     if not _has_host_only_address(response, unreachable):
         return response.message
-    if not response.has_alias and not sources.is_local_name(query.name):  # the resolver may be blocking it on purpose
+    may_be_from_hosts_file = response.has_alias or sources.is_local_name(query.name)
+    if not may_be_from_hosts_file:  # the resolver may be blocking the name on purpose, so don't bypass it
         return _encode_usable_addresses(query, response, unreachable=())
 
     # The answer is only true on this host, so ask the servers behind its resolver.
