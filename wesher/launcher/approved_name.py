@@ -57,9 +57,13 @@ def record_kept_name(
 def _choose_name(
     key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, configured: str = ""
 ) -> RecordedName:
-    """Return the name by the table above, and whether it is known to be approved."""
+    """Return the name that this node keeps, and whether it is known to be approved. `configured` is --node-name.
+
+    That is the name in the node's certificate, or else the recorded one. A node that has no certificate and shows no
+    sign of an earlier approval gets an empty name, which stands for the host name.
+    """
     recorded = read_record(key_dir, interface)
-    verdict = _ask_reader(key_dir, interface, state_file, owners, net, (recorded.name, configured))
+    verdict = _ask_reader(key_dir, interface, state_file, owners, net, token_names=(recorded.name, configured))
 
     if verdict == _NO_CERTIFICATE:
         was_approved = recorded.is_approved or _has_had_certified_peer(key_dir, interface)
@@ -68,25 +72,27 @@ def _choose_name(
 
     try:
         return RecordedName(parse_node_name(verdict), is_approved=True)
-    except ValueError:  # the verdict is not a name
+    except ValueError:  # _NO_CERTIFICATE, _NO_VERDICT, or an invalid name
         return recorded
 
 
 def _ask_reader(
     key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, token_names: Collection[str]
 ) -> str:
-    """Return the name that the state file's certificate gives this node, as a reader finds it.
+    """Return the name that the state file's certificate gives this node. If this process is root, the file is parsed
+    by a *reader*, a child process without privileges.
 
-    An owner may have signed any name, but a token only counts for one of `token_names`. Return _NO_CERTIFICATE if no
+    An owner's certificate may have any name, but a token's must have one of `token_names`. Return _NO_CERTIFICATE if no
     statement in the file mentions the node's key, and _NO_VERDICT in every other case, including errors.
     """
-    read_files = delegate(_read_files, key_dir, interface, state_file)  # after the fork, which would copy the node key
+    # Root reads the files when the reader asks for them. Reading them before the fork would give it the node key.
+    read_files = delegate(_read_files, key_dir, interface, state_file)
 
     def judge() -> str:
         try:
             public_key, content = read_files()
             saved = parse_state(content) if content else None
-        except (OSError, LaunchError, StateError):  # the start reports these
+        except (OSError, LaunchError, StateError):  # wesher reports these when it starts
             return _NO_VERDICT
 
         if public_key is None or saved is None or saved.local_node is None:

@@ -40,7 +40,10 @@ def check_installation_readable(executable: str, users: Sequence[Credentials]) -
 
 
 def _collect_needed_permissions(executable: str) -> dict[str, int]:
-    """Return the bits for `has_permission`, by path, that it takes to run `executable` and load our modules."""
+    """Return the permissions that a user needs on each path in order to run `executable` and load our modules.
+
+    They are written as S_IROTH and S_IXOTH, which `has_permission` shifts if the user is the owner or in the group.
+    """
     needed: dict[str, int] = {}
     for path in (executable, os.path.realpath(executable)):
         for prefix in list_path_prefixes(path):
@@ -92,11 +95,13 @@ def has_permission(info: os.stat_result, user: Credentials, bits: int) -> bool:
 
 
 def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: bool = False) -> bool:
-    """Create the state directory if necessary, and give it to the agent along with the state file or, failing that, the
-    Go wesher 0.2.6's file. Return False only if a dry run finds no directory. Raises LaunchError.
+    """Create the state directory if necessary, and make the agent the owner of it and of the state file.
 
-    A root-owned file is given away only while root owns the directory too. Otherwise an attacker who controls the agent
-    could have hard-linked any of root's files there.
+    If there is no state file, the agent gets that of the Go wesher 0.2.6 instead, if any. Return True, unless a dry run
+    finds no directory. Raises LaunchError.
+
+    If root owns the file, it must own the directory too. Otherwise an attacker who controls the agent could have
+    hard-linked any of root's files there.
     """
     with nullcontext() if dry_run else _act_as_directory_owner(directory, agent):
         fd = _create_and_open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
@@ -230,8 +235,8 @@ def _open_existing_directory(path: str, user: Credentials, is_ours: Callable[[st
 def _hand_over_and_close(fd: int, path: str, user: Credentials, mode: int, *, dry_run: bool) -> None:
     """Give the open file or directory `fd` this `mode` and owner, then close it. Raises LaunchError if that fails.
 
-    What is already right is left alone, because the file system may be read-only. That is the only error that a dry run
-    detects.
+    What is already right is left alone, because the file system may be read-only. A dry run changes nothing, and only
+    fails if a change is needed on a read-only file system.
     """
     info = os.fstat(fd)
     has_mode = stat.S_IMODE(info.st_mode) == mode

@@ -30,7 +30,10 @@ _PAUSE_S: Final = 0.05  # between two checks for the table, however often the fi
 
 def confine_agent(unit: str) -> bool:
     """Load the egress table for the agent of `unit`, or remove the last one if it should have none. Return whether
-    there is one now. If the table can't have an owner, this keeps it loaded and never returns.
+    there is one now.
+
+    The table's *owner* is a netlink socket that systemd keeps open, and that protects the table from other programs. If
+    the kernel or nft is too old for that, this never returns, but reloads the table whenever it has been removed.
 
     Raises NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place.
     """
@@ -41,10 +44,12 @@ def confine_agent(unit: str) -> bool:
 
     if egress is None:
         delete_if_present(table, owner)
-    elif owner is None:
-        owner = _open_and_store_owner(manager)
+        _report(manager, "there is no table")
+        return False
 
-    if egress is not None and owner is not None:
+    if owner is None:
+        owner = _open_and_store_owner(manager)
+    if owner is not None:
         if load_owned_table(egress, owner, table):
             _report(manager, "the table is loaded")
             return True
@@ -93,19 +98,20 @@ def _keep_loaded(egress: Egress) -> NoReturn:
 
 
 def _read_needs(unit: str) -> Egress | None:
-    """Return where the agent of `unit` must be able to connect, or None if it gets no table from here.
+    """Return where the agent of `unit` must be able to connect, or None if we shouldn't load a table for it.
 
-    That is so with --sandbox off, if wesher runs as a single command, which loads its own table, and if the settings
-    are invalid, which the agent reports.
+    It is None in three cases: --sandbox is off; there is no separate helper, so wesher loads the table itself; or the
+    settings are invalid, which the agent reports.
     """
     service = read_service(unit)
     options = service.options
     interface = options.parse_if_valid("interface")
     wireguard_port = options.parse_if_valid("wireguard-port")
 
-    # `options` includes the helper's, but only the agent's own --sandbox counts.
+    # `options` includes the helper's options, but only the agent's own --sandbox counts.
     words, variables = read_command(service.settings)
-    sandbox = Service(words, variables, service.settings, helper=None).options.get_text("sandbox")
+    agent_options = Service(words, variables, service.settings, helper=None).options
+    sandbox = agent_options.get_text("sandbox")
     if service.helper is None or sandbox == SANDBOX_OFF:
         return None
     if not interface or not wireguard_port:

@@ -152,11 +152,11 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
 
 def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: int | None) -> int | None:
     """Remove the routes and names that earlier settings have left, attach the loop filter, and block the recorded
-    addresses. Return the file descriptor of their record, or None if it can't be opened."""
+    addresses. Return the file descriptor of the record of blocked addresses, or None if it can't be opened."""
     pinned = config.pinned
     if hosts_fd is not None:
         disable_lines_outside(pinned, hosts_fd)
-    # After a change of --overlay-net or --accept-routes, the helper wouldn't see the routes that block the old ones.
+    # Unblock whatever lies outside the present --overlay-net and --accept-routes. The helper wouldn't see those routes.
     unblock_addresses(routing, pinned.interface, kept=pinned)
     remove_former_subnets(routing, pinned, config.link.index)
 
@@ -164,7 +164,7 @@ def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: i
     blocked_fd = restore_blocks_and_open_record(routing, pinned, config.key_dir, config.user)
 
     has_other_mesh = any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
-    if hosts_fd is not None and not has_other_mesh:
+    if hosts_fd is not None and not has_other_mesh:  # the Go wesher's lines don't say which mesh they belong to
         _remove_old_names(hosts_fd, pinned.hosts_file)
     return blocked_fd
 
@@ -183,7 +183,8 @@ def _update_access_rules(
     if netfilter is None:
         return None
 
-    # The helper withdraws a peer's rights by its address, which it doesn't know for one of a former overlay net.
+    # The table's sets may still grant rights to the last helper's peers. Withdraw them all if no peer is left, or if a
+    # peer is from a former overlay net: the new helper doesn't know its address, so it could never withdraw its rights.
     has_peer_without_address = None in inheritance.peers.values()
     if not inheritance.peers or has_peer_without_address:
         empty_sets(netfilter, pinned_without_guests)
@@ -191,8 +192,8 @@ def _update_access_rules(
 
 
 def _open_helper_files(config: HelperConfig, hosts_fd: int | None, blocked_fd: int | None) -> dict[str, int | None]:
-    """Open the helper's remaining files, and return the file descriptors of all, by the names that it knows them by.
-    None stands for a file that it has to do without."""
+    """Open the files that go with the hosts file. Return the file descriptors of these and of the files that are
+    already open, by their names in the helper's configuration. None means that the helper won't get that file."""
     watch_fd = removals_fd = names_fd = None
     if hosts_fd is not None:
         watch_fd = _watch_hosts_file(config.pinned.hosts_file)
@@ -221,7 +222,9 @@ def _build_configuration(
 ) -> Configuration:
     """Return what the helper reads when it starts. File descriptors appear with the numbers that `_install_helper_fds`
     will give them."""
-    first_fd = CONFIGURATION_FD + 1
+    first_named_fd = CONFIGURATION_FD + 1
+    first_sandbox_fd = first_named_fd + len(named_fds)
+
     resolvers = tuple(read_host_resolvers())
     host_name = socket.gethostname()
     greeting = encode_greeting(
@@ -249,7 +252,7 @@ def _build_configuration(
         blocked=inheritance.blocked,
         inherited=inheritance.peers,
         inherited_ips=inheritance.allowed_ips,
-        descriptors={name: number for number, name in enumerate(named_fds, start=first_fd)},
+        descriptors={name: number for number, name in enumerate(named_fds, start=first_named_fd)},
         revoked=config.node_keys.revoked,
         greeting=greeting,
         agent_uid=config.agent_uid,
@@ -259,7 +262,7 @@ def _build_configuration(
         access_table=name_table(config.pinned.interface),
         access_sets={pattern: name_set(pinned_without_guests, pattern) for pattern in patterns},
         log=log,
-        sandbox=prepared.to_sandbox(first_fd + len(named_fds)),
+        sandbox=prepared.to_sandbox(first_sandbox_fd),
         remark=prepared.remark,
     )
 
@@ -312,7 +315,8 @@ def encode_greeting(
         "guests": ",".join(map(str, guests)),
         "destinations": [str(destination) for destination in destinations],
     }
-    return _encode_json(asdict(replace(pinned, hosts_file="")) | state)
+    pinned_without_hosts_path = replace(pinned, hosts_file="")
+    return _encode_json(asdict(pinned_without_hosts_path) | state)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:

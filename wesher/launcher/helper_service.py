@@ -86,7 +86,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     has_successor = listener is not None  # the service manager will start another helper for its socket
 
     has_lent_capability = _has_lent_capability(user)
-    if has_lent_capability:
+    if has_lent_capability:  # the unit has granted CAP_DAC_OVERRIDE just to open the hosts file, so do that and drop it
         if hosts_fd is None:
             hosts_fd = _open_hosts_file(pinned)
         user.assume([NET_ADMIN])
@@ -105,7 +105,9 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             listener = _listen(arguments.listen, agent.uid)
         if hosts_fd is None and not has_lent_capability:
             hosts_fd = _open_hosts_file(pinned)
-        egress = None if has_successor else _confine_agent(arguments, agent, user)  # systemd has a unit for that
+        egress = None
+        if not has_successor:  # under systemd, wesher-egress.service confines the agent
+            egress = _confine_agent(arguments, agent, user)
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
 
     if wireguard is None:
@@ -205,8 +207,11 @@ def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> s
 def _reuse_or_delete_link(
     arguments: HelperArguments, preflight: Preflight, user: Credentials, uapi: socket.socket | None
 ) -> tuple[links.WireGuardLink | None, NodeKeys]:
-    """Return the last helper's kernel link, or None if a link must be set up, and this node's keys, which may be new. A
-    kernel link with the wrong port or key is deleted. Raises LaunchError, for example if the port is taken."""
+    """Reuse the kernel link that the last helper has left, or delete it if it has the wrong port or key.
+
+    Return the link and this node's keys, which may be new. The link is None if the caller must set one up, as it always
+    must with wireguard-go, to which `uapi` is connected. Raises LaunchError, for example if the port is taken.
+    """
     pinned = arguments.pinned
     if uapi is not None:
         port, link_key = links.read_userspace_device(uapi, pinned)
@@ -221,7 +226,8 @@ def _reuse_or_delete_link(
     else:
         wireguard, link_key = working_link
         node_keys = open_node_keys(pinned, arguments.key_dir, user, link_key)
-        if node_keys.private_key in (None, link_key):  # without an owner there is no node key, and any key will do
+        is_any_key_fine = node_keys.private_key is None  # a mesh without an owner has no node keys
+        if is_any_key_fine or node_keys.private_key == link_key:
             return wireguard, node_keys
 
     preflight.delete_stale_link()  # it would still use the port

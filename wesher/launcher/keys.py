@@ -107,9 +107,11 @@ def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key
 
         private_key = read_node_key(path, helper)
         if private_key is None:
-            # Remove the old key's name first, or a crash could leave it to the new key.
+            # Forget the recorded node name first. Otherwise, after a crash, the new key could inherit the old key's.
             record_name(directory, pinned.interface, "")
-            # After the first start, a missing file means that the operator wants a new key, not the link's old one.
+
+            # The first start creates the file of revoked keys. After that, a missing node key means that the operator
+            # wants a new one, and not the link's old one.
             is_first_start = not os.path.lexists(revoked_path)
             private_key = _create_node_key(path, link_key if is_first_start else b"")
 
@@ -125,8 +127,8 @@ def locate_node_key(directory: str, interface: str) -> str:
 
 
 def read_node_key(path: str, helper: Credentials) -> bytes | None:
-    """Return the node key, or None if there is no file. Raises LaunchError if the file is damaged or unreadable, even
-    if we can read it and only the user `helper` couldn't."""
+    """Return the node key, or None if there is no file. Raises LaunchError if the file is damaged, or if either this
+    process or the user `helper` can't read it."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             if not has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH):

@@ -126,8 +126,9 @@ def launch(plan: LaunchPlan) -> NoReturn:
 
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     egress, table_fds = _confine_agent(plan)
-    # The log process holds the agent's egress table, and the pipe whose closing kills the agent. An exit releases the
-    # last file descriptor first, so the agent is killed before its table goes.
+    # When the log process exits, closing `kill_pipe_reader` kills the agent, and closing `table_fds` removes its egress
+    # table. The pipe must be the last argument: an exit releases the last file descriptor first, so the agent dies
+    # while it is still confined.
     log_fd = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
 
     block_signals()  # from here on, a signal must not kill us and leave the link behind
@@ -180,7 +181,9 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     _reset_process_and_check_host(plan, (plan.agent_user,))
     sockets = _open_and_store_sockets(plan)
 
-    deadline = time.monotonic() + (HELPER_START_TIMEOUT_S if is_in_container() else 0)
+    deadline = time.monotonic()
+    if is_in_container():  # containers start in any order, so the helper may not be up yet
+        deadline += HELPER_START_TIMEOUT_S
     # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
     _await_helper(os.stat, helper_socket, deadline)
 
@@ -193,7 +196,7 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     plan.agent_user.assume()
     _limit_agent_resources(plan)
 
-    # The helper checks the uid of the process that connects, so this can't happen any earlier.
+    # Connect only now, because the helper checks our uid. `install_fds` has moved the socket to HELPER_FD.
     connection = socket.socket(fileno=HELPER_FD)
     _await_helper(connection.connect, helper_socket, deadline)
     connection.detach()
@@ -295,11 +298,14 @@ def _update_recorded_name(plan: LaunchPlan) -> None:
 
 
 def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
-    """Load the egress table, which limits where the agent can connect. Return what it enforces, or None if there is no
-    table, and the file descriptor that was opened to own it, if any.
+    """Load the egress table, which limits where the agent can connect.
 
-    The log process must hold that file descriptor, because the agent dies with that process. An agent that runs as the
-    operator gets no table, because it can't be told from their other programs.
+    Return what the table enforces (None if there is no table), and a list of at most one file descriptor: the netlink
+    socket that was opened to own the table. An owned table lasts as long as that socket, so the log process must hold
+    it, because the agent can't outlive that process.
+
+    If an ordinary user starts wesher, agent and helper both run as that user. There is no table then, because it
+    couldn't tell the agent from the user's other programs.
     """
     config = plan.agent_config
     pinned = plan.pinned
@@ -313,7 +319,7 @@ def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
     # The name has our pid, because the last run's log process may be stuck on a paused terminal, and still own a table.
     table = name_table(f"{pinned.interface}.{os.getpid()}")
     is_loaded = load_owned_table(egress, owner, table)
-    if not is_loaded:
+    if not is_loaded:  # the kernel or nft is too old for an owned table
         is_loaded = load_table(egress)
     enforced = egress if is_loaded else None
     return enforced, [owner.detach()]
@@ -333,9 +339,10 @@ def _open_and_store_sockets(plan: LaunchPlan) -> list[int]:
     store_sockets(sockets, manager)
 
     if plan.agent_config.is_relay:
+        gossip_udp = sockets[0]
         try:
             with act_as(plan.agent_user):
-                sockets = [*sockets, open_relay_socket(sockets[0])]
+                sockets = [*sockets, open_relay_socket(gossip_udp)]
         except OSError as error:
             messages.warn(
                 f"relayed packets will share gossip's socket, since they can't have their own: {error.strerror}"

@@ -50,9 +50,9 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held_fds: int) -> i
         enter_sandbox(prepared)
 
     errors = reopen_for_append(2)
-    # No locale, because its tables would take as much memory as the program.
     command = _BUSYBOX_COMMAND if _is_cat_from_busybox() else COMMAND
-    spawn(command, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held_fds], before_exec)
+    environment = BASE_ENVIRONMENT | {"LANG": "C"}  # a locale's tables would take as much memory as the program
+    spawn(command, environment, [reader, errors, errors, *held_fds], before_exec)
     os.close(reader)
     return writer
 

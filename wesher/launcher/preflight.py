@@ -55,7 +55,7 @@ class Preflight:
 
     def has_stale_link(self, *, in_kernel: bool) -> bool:
         """Return whether an earlier run left a link of this name. Raises LaunchError if there is one that isn't
-        wesher's. With wireguard-go (not `in_kernel`), that goes for any existing link."""
+        wesher's. If this run uses wireguard-go (`in_kernel` is False), any link of this name is an error."""
         name = self._pinned.interface
         with _convert_to_launch_error():
             link = links.find_link(self.routing, name)
@@ -64,15 +64,19 @@ class Preflight:
 
             # A TUN link disappears with its process, so it can't be a leftover of ours.
             if not in_kernel or link.kind == links.TUN:
-                raise wireguard_go.make_taken_error(name) from FileExistsError(errno.EEXIST, name)  # for wesher check
+                cause = FileExistsError(errno.EEXIST, name)  # `wesher check` looks at the cause
+                raise wireguard_go.make_taken_error(name) from cause
             try:
                 return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
             except PermissionError:
                 raise LaunchError(f"interface {name} already exists; use sudo to see whether it is wesher's") from None
 
     def predict_helper_link_kind(self, wireguard_mode: str) -> str | None:
-        """Return the kind of link that a separate helper would use, or None if only creating one would tell. Raises
-        LaunchError if it would have no WireGuard, or if another kind of link has the name."""
+        """Return the kind of link that a separate helper would use: TUN for a wireguard-go that is already running, or
+        WIREGUARD for the kernel's. Return None if the kernel's support can't be known without creating a link.
+
+        Raises LaunchError if the helper would have no WireGuard, or if another kind of link has the interface's name.
+        """
         name = self._pinned.interface
         with _convert_to_launch_error():
             link = links.find_link(self.routing, name)

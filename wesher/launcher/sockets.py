@@ -115,7 +115,8 @@ def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> 
     wait_for_barrier(manager)
 
     sockets = [socket.socket(fileno=fd) for name, fd in passed if name == _FD_NAME]
-    return sorted(sockets, key=lambda restored: restored.type, reverse=True)  # SOCK_DGRAM > SOCK_STREAM
+    # Descending order puts UDP first, because SOCK_DGRAM is 2 and SOCK_STREAM is 1.
+    return sorted(sockets, key=lambda restored: restored.type, reverse=True)
 
 
 def store_sockets(sockets: Sequence[socket.socket], manager: ServiceManager) -> None:
@@ -175,10 +176,11 @@ def bind(
         address = IPv6Address(0)
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
 
-    is_bound = _are_reusable(restored_sockets, family, address, port)
-    if is_bound:
+    is_reused = _are_reusable(restored_sockets, family, address, port)
+    if is_reused:
         udp, tcp = restored_sockets
-        with suppress(OSError):  # the last agent may have been a relay (agent/relay/batches.py)
+        # If the last agent was a relay, it has had the kernel merge datagrams (agent/relay/batches.py). Turn that off.
+        with suppress(OSError):
             udp.setsockopt(socket.SOL_UDP, UDP_GRO, 0)
     else:
         for opened in restored_sockets:
@@ -188,7 +190,7 @@ def bind(
 
     try:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if not is_bound:
+        if not is_reused:
             _bind_new_socket(udp, family, address, port)
             _bind_new_socket(tcp, family, address, port)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)

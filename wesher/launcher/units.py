@@ -76,10 +76,12 @@ def block_known_addresses() -> None:
     for text in settings.get_text("accept-routes").split(","):  # one by one, so that a bad one doesn't spoil the rest
         routes += _parse_if_valid("accept-routes", text) or ()
 
+    # If the interface has been renamed in the settings, the addresses may still be recorded under its former name.
+    recorded_interface = find_former_interface(key_dir, interface) or interface
     pinned = replace(
         build_pinned("", defaults),
         overlay_net=net,
-        interface=find_former_interface(key_dir, interface) or interface,
+        interface=recorded_interface,
         accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
     )
     _block_addresses(pinned, key_dir, is_net_known=explicit_net is not None)
@@ -102,7 +104,9 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
 
     helper_unit = service.helper["Id"].removesuffix(".service")
     running = find_helper_of_service(helper_unit)
-    if running is not None and service.settings["NRestarts"]:  # a crash is no time to adopt a new host name
+    if running is not None and service.settings["NRestarts"]:
+        # systemd is restarting the agent after a crash. Unless a node name is configured, keep the running helper's,
+        # even if the host name has changed.
         variables = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | variables
     _update_recorded_name(service.options)
     wanted = parse_arguments(words, variables)
@@ -166,7 +170,8 @@ def _restore_held_names_once(report: Callable[[str], None]) -> bool:
     """Restore the names of each mesh whose hosts file no helper is watching, and return whether any were missing."""
     has_restored = False
     for link in _list_blocking_links():
-        helper_unit = os.path.basename(link).removesuffix(".service").replace("-block", "-privhelper", 1)
+        blocking_unit = os.path.basename(link).removesuffix(".service")  # such as wesher-block@lab
+        helper_unit = blocking_unit.replace("-block", "-privhelper", 1)
         if _is_watching_hosts_file(helper_unit):
             continue
 
@@ -321,12 +326,12 @@ def _block_addresses(pinned: Pinned, key_dir: str, *, is_net_known: bool = True)
 def _migrate_interface_state(
     former: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]
 ) -> None:
-    """Carry the files and blocking routes, which are named after the interface, over to its new name. Without its
-    state, the node would found a new mesh."""
+    """Move the files and blocking routes of a renamed interface from its `former` name to the new one. Without its
+    state file, the node would create a new mesh."""
     interface = wanted.pinned.interface
     report(f"interface {former} is now called {interface}")
 
-    # The record of blocked addresses comes last, because after a power cut it shows that the rename is unfinished.
+    # "blocked" must come last. After a power cut, `find_former_interface` detects an unfinished rename by that file.
     files = [(agent.options.get_text("state-dir"), suffix) for suffix in ("json", "json.relay")]
     files += [(wanted.key_dir, suffix) for suffix in ("key", "name", "revoked", "names", "blocked")]
     for directory, suffix in files:
@@ -338,9 +343,10 @@ def _migrate_interface_state(
         except OSError as error:
             raise messages.UserError(f"cannot rename {old}: {error.strerror}") from None
 
+    # Add the new routes before removing the old ones, so that the addresses stay blocked. IPv6 allows just one blocking
+    # route per address, so its new routes need a second pass, once the old ones are gone.
     _block_addresses(wanted.pinned, wanted.key_dir)
     unblock_as_root(former)
-    # IPv6 has room for only one blocking route to an address, so those can only be added now that the old are gone.
     _block_addresses(wanted.pinned, wanted.key_dir)
 
 

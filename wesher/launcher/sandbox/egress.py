@@ -215,20 +215,24 @@ def _list_changes(egress: Egress, table: str, flags: TableFlag) -> Iterator[Chan
 def _list_chains(egress: Egress) -> list[Chain]:
     """Return the table's chains, with their rules.
 
-    A copy of the table in a saved ruleset would go on enforcing outdated ports. To make such a copy harmless, the two
-    chains that decide anything have names that end in a space, and each has an unused twin without the space, which
-    accepts everything. nft saves names without quotes, so in a copy the twins merge, and the first rule accepts.
+    A copy of the table in a saved ruleset would go on enforcing outdated ports, so such a copy is made harmless. The
+    names of _JUDGE_CHAIN and _REFUSE_CHAIN end in a space, and each has an unused twin without the space that accepts
+    everything. nft drops the space when it saves a ruleset, so the copy has one chain of each name, which begins with
+    the twin's `accept`.
     """
     is_agent = nft.match_user(egress.uid)
     tcp_and_udp = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
     go_to_judge = [conditions + nft.go_to(_JUDGE_CHAIN) for conditions in tcp_and_udp]
     go_to_refuse = [conditions + nft.go_to(_REFUSE_CHAIN) for conditions in tcp_and_udp]
     return [
+        # The twins.
         Chain(_JUDGE_CHAIN.rstrip(), [nft.accept()]),
         Chain(_REFUSE_CHAIN.rstrip(), [nft.accept()]),
+        # The chains that rules go to.
         Chain(_PERMIT_CHAIN, [nft.change_mark(_MARK, is_set=True)]),
         Chain(_JUDGE_CHAIN, list(_list_verdicts(egress))),
         Chain(_REFUSE_CHAIN, [nft.match_without_mark(_MARK) + nft.count_and_drop()]),
+        # The chains that the kernel calls.
         Chain("mark_permitted", go_to_judge, Hook.OUTPUT, _PRIORITY),
         Chain("drop_unmarked", go_to_refuse, Hook.OUTPUT, _PRIORITY + 1),
         Chain("remove_mark", [is_agent + nft.change_mark(_MARK, is_set=False)], Hook.OUTPUT, _PRIORITY + 2),
@@ -237,7 +241,10 @@ def _list_chains(egress: Egress) -> list[Chain]:
 
 
 def _list_verdicts(egress: Egress) -> Iterator[bytes]:
-    """Yield the rules that permit or refuse a packet of the agent, as in the table at the top of this module."""
+    """Yield the rules that permit or refuse a packet of the agent, as in the table at the top of this module.
+
+    The first verdict counts. A *caller* is an address and a port that has recently sent to gossip or WireGuard here.
+    """
     permit = nft.go_to(_PERMIT_CHAIN)
     refuse = nft.leave_chain()  # unmarked, so a later chain drops it
     is_udp = nft.match_protocol(IPPROTO_UDP)
@@ -249,7 +256,7 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     # What the agent may reach even on this host.
     opens_no_connection = nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN)
     yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
-    yield _record_carrier(egress)
+    yield _record_carrier(egress)  # no verdict: this makes the agent's own socket a caller, so WireGuard can answer it
     for port in (egress.cluster_port, DNS_PORT):
         yield nft.match_field(nft.DESTINATION_PORT, port) + permit
     for port in (egress.wireguard_port, DISCARD_PORT):
@@ -284,8 +291,10 @@ def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
     """Yield the rules that record *callers*, which the agent may then answer: those who have sent to gossip or
     WireGuard from an unusual port, as a node behind NAT or `wesher why` does.
 
-    Connection tracking knows them too, but turning it on would change how the whole host behaves under load. The agent
-    can have WireGuard send to a service on loopback or on a peer, so an answer from there makes no caller.
+    Connection tracking knows them too, but turning it on would change how the whole host behaves under load.
+
+    Packets for WireGuard don't count if they arrive on loopback or through the tunnel. Otherwise the agent could have
+    WireGuard send to a service there, whose answer would make that service a caller.
     """
     usual_ports = egress.cluster_port, egress.wireguard_port
     is_from_unusual_port = b"".join(
@@ -298,7 +307,8 @@ def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
     kinds_of_call = (
         _match_udp_port(egress.cluster_port) + is_from_unusual_port,
         _match_udp_port(egress.wireguard_port) + is_from_unusual_port + is_from_outside,
-        # The operator's own VPN.
+        # WireGuard's messages to any port, which may belong to the operator's own VPN. The kernel attributes a tunnel's
+        # packets to the sender of the inner one, so the agent's traffic through that VPN must be permitted too.
         is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_RESPONSE) + is_from_outside,
         is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_DATA) + is_from_outside,
     )
