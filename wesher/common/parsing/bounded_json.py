@@ -31,6 +31,7 @@ MAX_NESTING: Final = 16
 # An unterminated string matches to the end of the text. Otherwise the search would restart at each quote inside it,
 # and an attacker could make it take quadratic time.
 _TOKEN: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)|[][{},]', re.DOTALL)
+_DEPTH_CHANGE_BY_BYTE: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 
 _MAX_NUMBER: Final = 1 << 64  # above the largest counter
 
@@ -164,9 +165,6 @@ def check_limits(text: bytes | bytearray) -> None:
             raise ValueError(f"more than {MAX_TOKENS} values and brackets")
 
         first_byte = text[token.start()]
-        if first_byte in b"[{":
-            depth += 1
-        elif first_byte in b"]}":
-            depth -= 1
+        depth += _DEPTH_CHANGE_BY_BYTE.get(first_byte, 0)
         if depth > MAX_NESTING:
             raise ValueError("nested too deeply")
