@@ -91,13 +91,18 @@ def open_access_table(
     has_successor: bool,
     guests: Sequence[GuestAddress] = (),
 ) -> socket.socket | None:
-    """Write the table, and return the socket that owns it, which is `stored` if the service manager has kept the
-    previous helper's. Without --allow, remove what an earlier run has left, and return None. Raises LaunchError."""
+    """Write the table, and return the socket that owns it. Without --allow, remove what an earlier run has left, and
+    return None. Raises LaunchError.
+
+    `stored` is the previous helper's socket, if the service manager has kept it, and is then reused. `has_successor`
+    means that the service manager will start another helper after this one.
+    """
     manager = ServiceManager(os.environ)
-    # A saved ruleset may have brought back an outdated copy of the table; see `name_table`.
-    nft.delete_if_present(name_table(pinned.interface).rstrip())
+    table = name_table(pinned.interface)
+    # Our table's name ends in a space. A saved ruleset may have brought back an outdated copy without that space.
+    nft.delete_if_present(table.rstrip())
     if not pinned.allow:
-        nft.delete_if_present(name_table(pinned.interface), stored)
+        nft.delete_if_present(table, stored)
         if stored is not None:
             manager.send(f"FDSTOREREMOVE=1\nFDNAME={STORED_FD_NAME}")
         return None
@@ -228,9 +233,9 @@ def _list_chains(
 
 
 def _list_set_changes(table: str, pinned: Pinned, guest_sets: Iterable[Sequence[Address]]) -> Iterator[Change]:
-    """Yield the changes that delete the sets that no rule needs any more, and add the missing ones. A pattern that
-    stays keeps the addresses in its set, so that a restart loses none of their packets."""
-    twins = _name_twins(pinned)
+    """Yield the changes that delete the sets that no rule needs any more, and add the missing ones. A set that is
+    still needed keeps its addresses, so that a restart loses none of their packets."""
+    twins = _name_twins(pinned)  # the set with which `_list_icmp_errors` compares two addresses
     wanted = {twins}
     wanted.update(name_guest_set(addresses) for addresses in guest_sets)
     wanted.update(name_set(pinned, rule.pattern) for rule in pinned.allow)
@@ -272,12 +277,13 @@ def _list_incoming_rules(
     """Yield the rules for packets from a tunnel, as in the first table at the top of this module."""
     overlay = pinned.overlay_net
     yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()
-    # A compromised agent can swap addresses with a peer, which could then send the replies to its own flows.
+    # Label the flows that start in a tunnel, so that `_match_reply` never matches them. A compromised agent can swap
+    # addresses with a peer, and that peer could then send the replies to its own flows.
     yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
 
     # Replies, ICMP errors and pings, from anybody.
     yield _match_reply() + nft.accept()
-    for conditions in _list_errors(pinned):
+    for conditions in _list_icmp_errors(pinned):
         yield conditions + nft.accept()
     is_ping = nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
     yield nft.match_local_route(RouteKey.DESTINATION) + is_ping + nft.accept()
@@ -302,9 +308,12 @@ def _match_reply() -> bytes:
     return is_reply + nft.match_without_label(_MAYBE_INBOUND)
 
 
-def _list_errors(pinned: Pinned) -> Iterator[bytes]:
-    """Yield the conditions under which an ICMP error is accepted. It could lower the path MTU to the far end of the
-    flow that it quotes, so that end must be the sender, or in a subnet, where any router on the way may complain."""
+def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
+    """Yield the conditions under which an ICMP error is accepted.
+
+    An error quotes a flow, and can lower the path MTU to that flow's far end. So it must come from the far end itself.
+    The exception is a far end in an accepted subnet, because any router on the way there may report an error.
+    """
     overlay = pinned.overlay_net
     sender = nft.load_source(overlay)
     is_icmp_from_overlay = nft.match_family(overlay) + nft.match_icmp(overlay) + sender + nft.compare_network(overlay)
@@ -400,16 +409,19 @@ def _list_own_addresses(pinned: Pinned) -> list[Network]:
 
 
 def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:
-    """Yield the rules for packets for the overlay address that didn't come through a tunnel. They don't ask whether the
-    node has the address at the moment, because a container's port stays published there when it hasn't."""
-    # An address that the node doesn't use may belong to a peer, or to another interface of this host.
+    """Yield the rules for packets for the overlay address that didn't come through a tunnel.
+
+    They also cover addresses that the node doesn't have at the moment, because a container's port stays published on an
+    address that the node has given up.
+    """
+    # Accept the packet if the address now belongs to a peer, or to the interface on which the packet has arrived.
     yield nft.match_route_through(RouteKey.DESTINATION, pinned.interface) + nft.accept()
     yield nft.match_local_route(RouteKey.DESTINATION | RouteKey.INPUT_INTERFACE) + nft.accept()
 
     is_from_outside = nft.match_route_through(RouteKey.SOURCE, pinned.interface, Comparison.NOT_EQUAL)
     yield _match_reply() + is_from_outside + nft.accept()
 
-    # Trusted interfaces (trusted_links.py).
+    # Accept packets from trusted interfaces (trusted_links.py), but not from one whose name merely begins like theirs.
     yield nft.match_input_group(TRUSTED_GROUP) + nft.accept()
     for _, name in socket.if_nameindex():
         if is_lookalike(name):

@@ -61,7 +61,12 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
     with closing(open_rtnetlink()) as routing:
         blocked = read_blocked(routing, pinned.interface)
         own_addresses = _list_own_addresses(routing, pinned.interface)
-    own_address = next((address for address in own_addresses if address in blocked), None)
+
+    own_address = None
+    for address in own_addresses:
+        if address in blocked:
+            own_address = address
+            break
 
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     with (
@@ -72,7 +77,7 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
         unblocked = names.entries.keys() - blocked
         names.release(*unblocked)
-        return names.write(held=(), own=own_address)
+        return names.write(held=(), own=own_address)  # `held` only affects the helper's report, which isn't used here
 
 
 def _list_own_addresses(routing: Netlink, interface: str) -> list[Address]:

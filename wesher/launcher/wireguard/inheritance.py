@@ -27,8 +27,11 @@ class Inheritance:
 
 
 def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Inheritance:
-    """Read what is on the link, and make sure that all its addresses are blocked, as the helper takes for granted.
-    Tunnel routes into a former overlay net are removed. Raises OSError."""
+    """Return the address, the peers and the blocked addresses that the previous helper has left. Raises OSError.
+
+    This also repairs the routes. The new helper assumes that every overlay address in use has a blocking route, so the
+    missing ones are added. Tunnel routes into a former overlay net are removed.
+    """
     net = pinned.overlay_net
     routes = Routes(routing, pinned, link.index)
     present = find_own_routes(read_networks(routing, net, link.index), pinned, link.index)
@@ -42,13 +45,18 @@ def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, 
 
     on_link = (*present.addresses, *present.routed, *peers.values())
     in_use = {address for address in on_link if address is not None and address in net}
-    for address in present.routed - in_use:
+
+    routed_outside_net = present.routed - in_use
+    for address in routed_outside_net:
         routes.remove_tunnel(address)
-    for address in in_use - present.blocked:
+
+    not_yet_blocked = in_use - present.blocked
+    for address in not_yet_blocked:
         routes.block(address, is_tunnelled=True)
 
     own_address = _choose_own_address(present.addresses, net)
-    blocked = tuple(address for address in present.blocked | in_use if address in net)
+    all_blocked = present.blocked | in_use
+    blocked = tuple(address for address in all_blocked if address in net)
     return Inheritance(address=own_address, peers=peers, allowed_ips=allowed_ips, blocked=blocked)
 
 

@@ -276,17 +276,20 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
     if not overlay_addrs:
         return []
     family = FAMILY[overlay_addrs[0].version]
-    header = ROUTE.pack(family, overlay_addrs[0].max_prefixlen, 0, 0, 0, 0, 0, 0, _WITH_TABLE)
+    prefix_length = overlay_addrs[0].max_prefixlen
+    route_query = ROUTE.pack(family, prefix_length, 0, 0, 0, 0, 0, 0, _WITH_TABLE)
+    rule_query = ROUTE.pack(family, 0, 0, 0, 0, 0, 0, 0, 0)  # all the rules of this IP version
 
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
-        routes = [routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed)) for address in overlay_addrs]
-        rules = routing.dump(GET_RULE, ROUTE.pack(family, *bytes(7), 0), lambda body: attributes(body, ROUTE.size))
+        routes = [routing.ask(GET_ROUTE, route_query + attribute(RTA_DST, address.packed)) for address in overlay_addrs]
+        rules = routing.dump(GET_RULE, rule_query, lambda body: attributes(body, ROUTE.size))
     if link is None:
         return []
 
     tables = _find_diverting_tables(routes, link.index)
     priorities = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
+    # Priority 0 is the kernel's own rule for local addresses, and RULE_PRIORITY is the helper's.
     return sorted(priority for priority in priorities if 0 < priority < RULE_PRIORITY)
 
 

@@ -63,7 +63,8 @@ def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
     )
 
     qdisc = _TCMSG.pack(link, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + attribute(_TCA_KIND, b"clsact\0")
-    position = _TCMSG.pack(link, _HANDLE, _INGRESS_HOOK, _PRIORITY << 16 | socket.htons(_ETH_P_ALL))
+    priority_and_protocol = _PRIORITY << 16 | socket.htons(_ETH_P_ALL)  # 16 bits each
+    position = _TCMSG.pack(link, _HANDLE, _INGRESS_HOOK, priority_and_protocol)
     with suppress(OSError):
         routing.change(_RTM_NEWQDISC, qdisc, CREATE, harmless=(errno.EEXIST,))
         routing.change(_RTM_NEWTFILTER, position + attribute(_TCA_KIND, b"bpf\0") + options, CREATE | REPLACE)

@@ -38,14 +38,15 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     if net in surroundings.networks:
         raise OverlayConflict(f"the overlay net {net} is also a network of this host; choose a different --overlay-net")
 
-    inside = (*surroundings.networks, *map(ip_network, surroundings.needed), *surroundings.lans)
-    displaced_address = _check_own_address(pinned, surroundings, inside)
+    needed_addresses = [ip_network(address) for address in surroundings.needed]  # its own, its gateways and resolvers
+    networks_inside = (*surroundings.networks, *needed_addresses, *surroundings.lans)
+    displaced_address = _check_own_address(pinned, surroundings, networks_inside)
 
     warnings = []
-    if inside:
+    if networks_inside:
         warning = (
-            f"networks of this host lie inside the overlay net {net}: {_format_widest(inside)}; nodes with an address "
-            "there are refused"
+            f"networks of this host lie inside the overlay net {net}: {_format_widest(networks_inside)}; nodes with an "
+            "address there are refused"
         )
         if displaced_address is not None:
             warning += f", and this node cannot use its first address, {displaced_address}"
@@ -63,10 +64,12 @@ def _check_own_address(pinned: Pinned, surroundings: Surroundings, host_networks
     OverlayConflict if the node then has no other address to move to."""
     first_address = own_address(pinned, 0)
     covering = [network for network in host_networks if first_address in network]
-    possible = possible_addresses(pinned, surroundings)
-    if not covering or first_address in possible:
+    usable_addresses = possible_addresses(pinned, surroundings)
+    if not covering:
         return None
-    if possible:
+    if first_address in usable_addresses:  # an address in a network from DHCP or a router is usable as a last resort
+        return None
+    if usable_addresses:  # the node can move to one of these
         return first_address
 
     if pinned.address_range is not None:

@@ -44,13 +44,14 @@ class UnblockError(UserError):
 def unblock_as_root(interface: str) -> bool:
     """Stop the helper of `interface`, remove its hosts entries, and return whether any address was unblocked. Do
     nothing without CAP_NET_ADMIN, or in the helper's own container. Raises UnblockError."""
-    blocking_routes, rules = _read_leftovers(interface)
+    blocking_routes, routing_rules = _read_leftovers(interface)
     # If the helper is process 1, we are in its container, and would be killed along with it.
     if not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
         return False
 
-    if not (blocking_routes or rules):
-        if find_helper(interface) is None:  # names outlive a reboot, which the routes don't
+    if not blocking_routes and not routing_rules:
+        # There is nothing to unblock. But hosts entries may be left, because unlike routes, they survive a reboot.
+        if find_helper(interface) is None:
             _clear_names(interface)
         return False
 
@@ -68,10 +69,12 @@ def _stop_and_unblock(interface: str) -> None:
         while True:
             _stop_helper(interface)
             link = find_link(routing, interface)
-            if link is None or link.alias != ALIAS:
+            is_our_link_gone = link is None or link.alias != ALIAS
+            if is_our_link_gone:
                 _clear_names(interface)
                 unblock_addresses(routing, interface)
-                # A new helper that has already seen the routes would restore them. One that starts later finds none.
+                # If a new helper is running by now, it may have seen the routes and would restore them, so go round
+                # again. A helper that starts after this check finds no routes.
                 if not _find_helper_pid(interface):
                     return
             elif time.monotonic() > deadline:

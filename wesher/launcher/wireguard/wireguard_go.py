@@ -87,7 +87,7 @@ def start(
 
     def before_exec() -> None:
         os.setsid()
-        _confine(program, user, sandbox_mode, with_parent=parent)
+        _confine(program, user, sandbox_mode, parent_pid=parent)
 
     fds = [open_dev_null(), log_fd, log_fd, tun, listener]
     # wireguard-go is usually kept silent, because it logs an error when the helper stops it by deleting its link.
@@ -136,20 +136,25 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
 
 
 def _confine(
-    program: str, user: Credentials, mode: str, *, with_parent: int | None = None, capabilities: Collection[int] = ()
+    program: str, user: Credentials, mode: str, *, parent_pid: int | None = None, capabilities: Collection[int] = ()
 ) -> None:
     """Become `user`, and allow only what `program` needs after the exec. Raises NoSandbox, OSError.
 
-    `with_parent` is the parent's pid, if the process must die along with it. At startup, wireguard-go sets the MTU of
-    its link, and exits if that fails. The seccomp filter fakes success; without one, wireguard-go needs CAP_NET_ADMIN.
+    With a `parent_pid`, the process dies along with that parent. The `capabilities` survive the exec.
     """
     is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
-    profile = BUNDLED_WIREGUARD_GO_PROFILE if _contains(program, _BUNDLED_SUFFIX) else WIREGUARD_GO_PROFILE
+    profile = BUNDLED_WIREGUARD_GO_PROFILE if _is_bundled(program) else WIREGUARD_GO_PROFILE
 
-    user.assume(capabilities if is_filtered else (NET_ADMIN, *capabilities))
-    if with_parent is not None:
+    # At startup, wireguard-go sets the MTU of its link, and exits if that fails. The seccomp filter fakes success;
+    # without the filter, wireguard-go needs CAP_NET_ADMIN.
+    if is_filtered:
+        user.assume(capabilities)
+    else:
+        user.assume((NET_ADMIN, *capabilities))
+
+    if parent_pid is not None:
         set_parent_death_signal()
-        if os.getppid() != with_parent:  # it has died already, so no signal will come
+        if os.getppid() != parent_pid:  # it has died already, so no signal will come
             os._exit(1)
 
     if not is_filtered:
@@ -159,7 +164,7 @@ def _confine(
     release = find_release()
     libraries = (f"{release}/lib",) if release else _LIBRARIES
     prepared = prepare_sandbox(mode, profile, Grants(read=_READ_AT_START, execute=(program, *libraries)))
-    if capabilities:  # `drop_privileges` lets none survive the exec
+    if capabilities:  # `drop_privileges` would take them away
         set_no_new_privs()
     else:
         drop_privileges()
@@ -190,8 +195,8 @@ def is_any_running() -> bool:
 def is_faulty(interface: str) -> bool:
     """Return whether the installed wireguard-go, or the one that serves `interface`, can misaddress IPv6 packets.
 
-    That fault came with the offloads, and upstream hasn't fixed it. Any user can start a process with this name, so the
-    programs are only read, and never run.
+    Every upstream release that supports offloads has that fault, and our bundled build fixes it. To tell which one a
+    program is, we search its file and never run it, because any user can start a process called wireguard-go.
     """
     programs = list(_find_running_programs(interface))
     with suppress(LaunchError):
@@ -200,9 +205,14 @@ def is_faulty(interface: str) -> bool:
     for program in programs:
         with suppress(OSError):
             has_offloads = _contains(program, _FLAG_READING_FUNCTION)
-            if has_offloads and not _contains(program, _BUNDLED_SUFFIX):
+            if has_offloads and not _is_bundled(program):
                 return True
     return False
+
+
+def _is_bundled(program: str) -> bool:
+    """Return whether this is wesher's own build of wireguard-go. Raises OSError."""
+    return _contains(program, _BUNDLED_SUFFIX)
 
 
 def _find_running_programs(interface: str) -> Iterator[str]:
@@ -314,7 +324,8 @@ def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False
     path, and wireguard-go exits if the path disappears. The socket has a temporary name until it listens, because wg(8)
     removes a socket that refuses a connection.
 
-    `is_readable` lets a wireguard-go with another uid watch the path. Connecting would take write permission.
+    `is_readable` gives everybody read permission, which a wireguard-go with another uid needs to watch the path. That
+    lets nobody else connect, because connecting takes write permission.
     """
     path = locate_uapi_socket(interface)
     temporary_path = f"{path}.new"
