@@ -195,9 +195,9 @@ class _Addition:
         rollout = self.rollout
         via = self._entry.via
         rollout.prepare()
-        opened = rollout.confirm((), yes=yes)
+        opened_nodes = rollout.confirm(may_open=(), yes=yes)
         with noting(f"{self.new.name} is not in {self.project.path} yet. Run the same command again."):
-            rollout.carry_out(opened)
+            rollout.carry_out(opened_nodes)
             rollout.session.require([via], "stopped")
         terminal.show_remarks()
         rollout.show_members(on_stderr=True)
@@ -217,9 +217,10 @@ class _Addition:
         new = self.new
         via = self._entry.via
         interface = facts[via].guest_interface
-        has_node_key = self._served.key is not None or interface is not None
+        is_node_key_known = self._served.key is not None or interface is not None
+        # A private key that we generate is stored nowhere else, so it can't be handed out later.
         needs_configuration_now = new.output or not new.public_key
-        if needs_configuration_now and not has_node_key:
+        if needs_configuration_now and not is_node_key_known:
             raise CommandError(
                 f"{via} only gets its key with its first guest, so there is no configuration yet; add this one "
                 "without --no-apply, or with --public-key and no --output"
@@ -227,7 +228,7 @@ class _Addition:
         self._check_is_applicable(facts)
         self._confirm_edit(before, facts, yes=yes)
 
-        if not has_node_key:
+        if not is_node_key_known:
             self._save(node_key=None, configuration="")
             _say_next_steps(new, via, self._served, has_configuration=False)
             return
@@ -248,14 +249,14 @@ class _Addition:
         terminal.confirm(question, *changes, is_given=yes, no="nothing was changed")
 
     def _check_is_applicable(self, facts: Mapping[str, Facts]) -> None:
-        """Raise CommandError if `apply` would refuse the file. Programs that the node lacks are only quoted."""
+        """Raise CommandError if `apply` would refuse the file. If the node lacks programs, merely say so."""
         inventory = self._file.inventory
         via = self._entry.via
         history = GuestHistory.pool(facts, self.project.list_revoked_guests(inventory))
 
-        witness = history.find_witness(self._entry)
-        if witness:
-            raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
+        source = history.find_witness(self._entry)  # who says that the guest's key or address is revoked
+        if source:
+            raise CommandError(f"according to {source}, this key was revoked for good; have the device make a new one")
         conflicts = list(list_key_conflicts(inventory, facts, history))
         if conflicts:
             raise CommandError(conflicts[0])
@@ -389,7 +390,8 @@ def _check_output(project: Project, new: NewGuest) -> None:
 
     if has_private_key and is_in_repository(new.output, project.path):
         raise CommandError(f"{new.output} would put a private key into the repository of {project.path}; {fix}")
-    if has_private_key and not is_importable(new.output):  # a file without a key is only copied from
+    # No app imports a file without a private key: the user copies its lines by hand. So its name doesn't matter.
+    if has_private_key and not is_importable(new.output):
         raise CommandError(f"not every WireGuard app imports {new.output}, as its name must be {FILE_NAME_RULE}; {fix}")
 
     directory = os.path.dirname(os.path.abspath(new.output))
@@ -435,8 +437,8 @@ def _find_public_hostname(host: Host) -> str:
 def _choose_net(file: MeshFile, via: str, facts: Mapping[str, Facts]) -> IPv4Network:
     """Return an unused network for the guests of the node `via`, at random. Raises CommandError if there is none.
 
-    If an interrupted run has given the node one already, that is preferred. It still has to be a free part of the
-    pools, so no node can get us to go outside them.
+    It comes from the first of the pools that has room. An interrupted run may have given the node a network already,
+    which is kept if it is among that pool's free ones. So a node can't make us choose a network outside the pools.
     """
     interface = facts[via].guest_interface
     present_net = interface.net if interface else None

@@ -85,9 +85,10 @@ class GuestKeys:
         raise CommandError(f"{asked} has not handed over the key that the devices know")
 
     def keep_copies(self, inventory: Inventory, facts: Mapping[str, Facts]) -> None:
-        """Save a copy of each guest-key that the user has none of, from memory or from the node that serves with it.
+        """Save a copy of each guest-key that this computer has no copy of yet.
 
-        Only an owner can keep copies, and a failure is only a warning.
+        The key comes from memory, or else from its serving node. If that fails, warn and go on. Do nothing unless the
+        user is an owner.
         """
         if self.copies is None:
             return

@@ -30,6 +30,8 @@ from wesher.owner.terminal import noting
 def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: bool) -> None:
     """Give a serving node a new guest-key, in the file and, if it answers, on the node.
 
+    `word` is the node's name as the user typed it, and `cut_off` has the values of --cut-off.
+
     Raises CommandError if the user isn't an owner or declines, or if the node has a login but doesn't take the key.
     """
     before = project.read_trusted()
@@ -45,10 +47,10 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
     with project.open_session() as session:
         rollout = Rollout.of_new_key(project, session, file, node, cut_off)
         _prepare(rollout, node, new_key)
-        is_reached = node in rollout.serving.plans
+        is_reached = node in rollout.serving.plans  # a node only gets a plan if it has answered
         old_keys = _list_old_keys(before.inventory, node, rollout.facts)
         _announce_retirement(node, old_keys)
-        opened = _confirm(rollout, node, devices, is_reached=is_reached, yes=yes)
+        opened_nodes = _confirm(rollout, node, devices, is_reached=is_reached, yes=yes)
 
         with noting("Nothing was changed."):
             copies.save(new_key)
@@ -60,7 +62,7 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
             if old_keys:
                 _retire(rollout, copies, old_keys)
             if is_reached:
-                rollout.carry_out(opened)
+                rollout.carry_out(opened_nodes)
                 rollout.require_match()
             elif node in list_logins(file.inventory):
                 raise CommandError(f"{node} still has the old key, because it did not answer")
@@ -119,7 +121,7 @@ def _confirm(rollout: Rollout, node: str, devices: str, *, is_reached: bool, yes
     if devices:
         terminal.say(f"These devices cannot connect until they have been edited: {devices}")
     if is_reached:
-        return rollout.confirm((), yes=yes)
+        return rollout.confirm(may_open=(), yes=yes)
     terminal.confirm(f"Replace the guest-key of {node}?", is_given=yes, no="nothing was changed")
     return []
 
@@ -137,6 +139,7 @@ def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> N
         terminal.quote(name, error.lines)
 
     logins = list_logins(rollout.file.inventory)
-    missed = [name for name, login in logins.items() if name not in recorded and not login.wrapper]
+    outside_containers = [name for name, login in logins.items() if not login.wrapper]
+    missed = [name for name in outside_containers if name not in recorded]
     if missed:
         terminal.warn(f"{abbreviate_list(missed)} will only learn that the old key is retired from your next apply")

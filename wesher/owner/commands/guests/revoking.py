@@ -41,30 +41,34 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
     Besides the file's guests, this finds those that only the nodes know: guests that were added by hand, or by a
     colleague whose commit we lack, or that are cut off.
     """
-    listed = {ServedGuest(entry.via, to_guest(name, entry)) for name, entry in inventory.guests.items()}
+    in_file = {ServedGuest(entry.via, to_guest(name, entry)) for name, entry in inventory.guests.items()}
     former = _list_former(inventory, facts, patterns)
-    current = [*_list_served(facts), *listed]
+    current = [*_list_served(facts), *in_file]
 
-    by_device: dict[object, ServedGuest] = {}  # the file's entry comes last, so it replaces what a node says
+    # Keep one entry for each device. The last one wins, so the file's entry replaces what a node says.
+    by_device: dict[object, ServedGuest] = {}
     for served in former + current:
         if matches(patterns, served.guest.name.raw):
-            by_device[served.via, served.guest.public_key, served.guest.address] = served
+            device = (served.via, served.guest.public_key, served.guest.address)
+            by_device[device] = served
     matching = list(by_device.values())
 
-    # A device that was revoked long ago only matters if there is no other, as when the command is repeated.
-    settled = _list_settled(facts, current)
-    pending = [served for served in matching if (served.via, served.guest.public_key) not in settled]
-    return sorted(pending or matching, key=lambda served: served.guest.name)
+    # Leave out the devices that are revoked already, unless nothing else matches, as when the command is repeated.
+    revoked = _list_finished_revocations(facts, current)
+    unrevoked = [served for served in matching if (served.via, served.guest.public_key) not in revoked]
+    return sorted(unrevoked or matching, key=lambda served: served.guest.name)
 
 
-def _list_settled(facts: Mapping[str, Facts], current: Sequence[ServedGuest]) -> set[tuple[str, bytes | None]]:
+def _list_finished_revocations(
+    facts: Mapping[str, Facts], current: Sequence[ServedGuest]
+) -> set[tuple[str, bytes | None]]:
     """Return each node with each key that it has retired, unless one of its `current` guests still has that key."""
-    settled: set[tuple[str, bytes | None]] = set()
+    finished: set[tuple[str, bytes | None]] = set()
     for node, report in facts.items():
-        settled.update((node, key) for key in report.retired.keys)
+        finished.update((node, key) for key in report.retired.keys)
     for via, guest in current:
-        settled.discard((via, guest.public_key))
-    return settled
+        finished.discard((via, guest.public_key))
+    return finished
 
 
 def _list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
@@ -76,7 +80,10 @@ def _list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
 
 
 def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
-    """Return the guests in the nodes' records that match the patterns, unless they now have a name that doesn't."""
+    """Return the guests that the nodes have on record under a name that matches the patterns.
+
+    A guest that has been renamed since is only included if its present name matches too.
+    """
     present_names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
     served_keys = {guest.public_key for _, guest in _list_served(facts)}
     hubs = _list_hubs(inventory, facts)
@@ -91,7 +98,8 @@ def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Col
             continue
 
         via = _find_hub(hubs, known.address)
-        if not via and known.public_key in served_keys:  # the node that serves it reports it anyway
+        # Don't list a guest without its serving node if some node reports it: `_list_served` has it, with that node.
+        if not via and known.public_key in served_keys:
             continue
         guest = Guest(name=name, reach=(), address=known.address, public_key=known.public_key)
         former.append(ServedGuest(via, guest))
@@ -243,10 +251,10 @@ class GuestRevocation:
             terminal.warn(f"cannot write {self.project.key.path}.signed, so only the nodes will remember this")
 
     def _retire(self, shared: RetireGuests) -> list[str]:
-        """Have each node record the `shared` keys and addresses as revoked. A guest's serving node also gets that
-        guest's key, even if it isn't shared.
+        """Have the nodes record the guests as revoked, and return the nodes that have confirmed it.
 
-        Return the nodes that have confirmed it, and set aside those that fail.
+        Every node gets the keys and addresses in `shared`. A serving node also gets the keys of those guests that it
+        serves or last did, which `shared` may lack. A node that fails is marked as failed in the session.
         """
 
         def send(host: Host) -> Done:
@@ -285,9 +293,10 @@ class GuestRevocation:
                 terminal.show(f"{node} was not serving {abbreviate_list(unserved, 20)}, and never will again.")
 
     def _warn_of_former_hubs(self, confirmed: Collection[str]) -> None:
-        """Warn of each node that hasn't confirmed the revocation, and advertises the network of another's guests.
+        """Warn of each node that may still think that it serves one of the revoked guests.
 
-        Such a node was down when the guests moved, and would serve them again on its return.
+        Such a node was down when the guest moved to another node, and would serve it again on its return. We recognise
+        it because it still advertises the guest's network, and hasn't `confirmed` the revocation.
         """
         nodes = census.list_running(self.facts).values()
         for member in census.list_others(nodes, confirmed):

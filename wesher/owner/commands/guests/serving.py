@@ -62,8 +62,8 @@ class Serving:
         plans = {name: ServingPlan.of(self.file, self.facts[name]) for name in chosen if name in self.facts}
 
         self.obstacles += list_conflicts(self.file, self.facts, self.history)
-        self._check_unlisted(plans.values())
-        self._check_records(plans.values())
+        self._add_obstacles_for_manual_guests(plans.values())
+        self._add_obstacles_for_bad_records(plans.values())
         self.obstacles += [plan.expiry_problem for plan in plans.values() if plan.expiry_problem]
 
         known_keys = {guest.public_key for guest in self.history.known}
@@ -74,8 +74,8 @@ class Serving:
         self.plans = {change.node: plans[change.node] for change in changes}
 
         self._spare_own_logins(guard)
-        self._check_programs()
-        self._check_keys(approved)
+        self._add_obstacles_for_missing_programs()
+        self._plan_key_deliveries(approved)
 
     def _warn_of_missing_logins(self) -> None:
         inventory = self.file.inventory
@@ -91,17 +91,18 @@ class Serving:
             for error in endangered.values():
                 self.session.add_failure(name, error)
 
-    def _check_programs(self) -> None:
+    def _add_obstacles_for_missing_programs(self) -> None:
         """Add an obstacle for each node that is about to serve guests, but lacks wireguard-tools or nftables."""
         for name, plan in self.plans.items():
             if plan.wanted.net is not None and plan.facts.missing_guest_programs:
                 terminal.quote(name, [plan.facts.missing_guest_programs])
                 self.obstacles.append(f"{name} cannot serve guests yet; install what it lacks, and try again")
 
-    def _check_keys(self, approved: Mapping[str, bytes]) -> None:
-        """Note which of the nodes that lack their guest-key can get it, and why the others have to wait.
+    def _plan_key_deliveries(self, approved: Mapping[str, bytes]) -> None:
+        """Enter each node that lacks its guest-key into `_node_keys` if it can be given that key, or else into
+        `waiting`, with the reason.
 
-        Only an `approved` node can, because an old commit may have restored the login of a stolen one.
+        Only an `approved` node is given a key, because an old commit may have restored the login of a stolen machine.
         """
         for name, plan in self.plans.items():
             if plan.missing_key is None:
@@ -126,7 +127,7 @@ class Serving:
         """
         return {} if plan.facts.guests else self.facts
 
-    def _check_unlisted(self, plans: Collection[ServingPlan]) -> None:
+    def _add_obstacles_for_manual_guests(self, plans: Collection[ServingPlan]) -> None:
         """Show how to adopt the guests that were added by hand. They are an obstacle if the file has their node serve
         guests too."""
         for plan in plans:
@@ -137,7 +138,7 @@ class Serving:
             if plan.wanted.net is not None:
                 self.obstacles.append(f"{plan.node} cannot serve guests from the file while it has others")
 
-    def _check_records(self, plans: Collection[ServingPlan]) -> None:
+    def _add_obstacles_for_bad_records(self, plans: Collection[ServingPlan]) -> None:
         """If a guest is about to be admitted, add an obstacle for each node that can't tell whether it was revoked."""
         served_keys: set[bytes | None] = set()
         wanted_keys: set[bytes | None] = set()
@@ -159,7 +160,7 @@ class Serving:
         """
         yield self._make_table()
 
-        cut_off = self._list_returnable()
+        cut_off = self._list_cut_off_but_not_revoked()
         if cut_off:
             yield (
                 f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
@@ -180,7 +181,7 @@ class Serving:
         rows = [(node, ", ".join(guests), text) for (node, text), guests in guests_by_change.items()]
         return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
 
-    def _list_returnable(self) -> list[Name]:
+    def _list_cut_off_but_not_revoked(self) -> list[Name]:
         """Return the guests that are cut off because the file lacks them, but aren't revoked, and so may return."""
         names = []
         for plan in self.plans.values():
@@ -250,8 +251,8 @@ class Serving:
     def record(self) -> None:
         """Have the nodes record the file's guests, and the revocations that they have missed.
 
-        This comes first, so that a guest which gets a new key still has its address if the run is interrupted. A node
-        that fails is only named, because the others have the same record.
+        This precedes all other changes, so that a guest which gets a new key still has its address if the run is
+        interrupted. If a node fails, show its error and go on, because the other nodes keep the same record.
         """
         requests: dict[str, list[object]] = {}
         for name in self.session.working:
@@ -276,7 +277,7 @@ class Serving:
     def withdraw(self) -> list[str]:
         """Take from the guests whatever the file doesn't give them, even on a node that has failed otherwise.
 
-        Return the nodes that have done that, and set aside those that should have and didn't.
+        Return the nodes that have done that, and mark those that fail at it as failed in the session.
         """
         requests: dict[str, list[object]] = {}
         for name, plan in self.plans.items():
@@ -348,16 +349,18 @@ class Serving:
         if interface and not interface.is_from_file:  # it was set up by hand
             return None
 
-        if wanted_net is None:  # the node stops serving, which only has to be now if another takes over its network
+        if wanted_net is None:
+            # The node is to stop serving. That can wait, unless another node takes over its network.
             if interface and self._overlaps_guest_net(interface.net):
                 return plan.wanted
             return None
 
         accepted_nets = list_routes(dict(plan.facts.settings), "accept-routes")
         if any(wanted_net.overlaps(net) for net in accepted_nets):
-            return None  # it routes that network to the former serving node until its settings have changed
+            return None  # too early: until its settings change, it routes this network to the former serving node
         if interface and interface.is_up and interface.net == wanted_net:
-            return None
+            return None  # the interface is ready
+        # Start the interface, but admit no new guest before the settings have changed.
         return replace(plan.wanted, guests=tuple(plan.connected))
 
     def _overlaps_guest_net(self, net: Network) -> bool:
