@@ -304,7 +304,8 @@ def _make_target(facts: Facts) -> Target:
     name = facts.name.raw
     settings = read_settings_in_force(facts)
 
-    # Anyone with the cluster key can take a name in `unsigned`, so it is a peer even while no member has it.
+    # Anyone with the cluster key can take a name in `unsigned`, so list such a name as a peer even while no member
+    # has it.
     member_names = {member.name.raw for member in node.members}
     unclaimed_names = set(node.unsigned.split(",")) - {"", "all"} - member_names
     peers = list(node.members)
@@ -339,19 +340,26 @@ def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> 
 def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     """Return the rules, subnets and guests of a member without a login, or None if its report doesn't reveal them.
 
-    It only reports a digest, which reveals its rules if they are the file's, or wide open. Even the file's rules don't
-    say who is admitted if a name in them, or a guest's address, may be somebody else's.
+    Such a member only reports a digest of its settings. That reveals its rules in two cases: they are the file's, or
+    the member is wide open. `finding.drift` names the settings in which the member differs from the file.
     """
-    is_known = not finding.silence and {"allow", "unsigned", "accept-routes"}.isdisjoint(finding.drift)
-    if not is_known and finding.verdict is not Verdict.WIDE_OPEN:
+    # With another `unsigned`, a name in the rules may be somebody else's, and with other `accept-routes`, so may a
+    # guest's address. Even the file's rules then don't say who is admitted.
+    has_relevant_drift = any(setting in finding.drift for setting in ("allow", "unsigned", "accept-routes"))
+    is_wide_open = finding.verdict is Verdict.WIDE_OPEN
+    if (finding.silence or has_relevant_drift) and not is_wide_open:
         return None
 
     member = finding.member
-    rules = () if "allow" in finding.drift else file.select_rules(member.name.raw)
-    if rules and "guests" in finding.drift:  # the digest has shown that it knows no guest
+    if "allow" in finding.drift:  # it is wide open, although the file has rules for it
+        rules: Sequence[AccessRule] = ()
+    else:
+        rules = file.select_rules(member.name.raw)
+
+    if rules and "guests" in finding.drift:  # this drift means that it has the file's rules, but knows no guest
         return Exposure(rules, member.subnets)
 
-    # One that is wide open may know any guest, and otherwise the digest has shown that it has the file's.
+    # A member with rules has the file's guests, as its digest has shown. One that is wide open may know any guest.
     guests = list_admitted(rules, file.inventory.guest_addresses)
     return Exposure(rules, member.subnets, tuple(guests))
 
@@ -375,9 +383,10 @@ def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member],
     if group[0].token:
         shown_label += f" ({abbreviate_list(names, 3)})"
 
-    peers = everyone  # the nodes of a larger group can connect to each other
-    if len(group) == 1:
-        peers = [member for member in everyone if member != group[0]]
+    if len(group) == 1:  # a node is not its own peer
+        peers: Sequence[Member] = [member for member in everyone if member != group[0]]
+    else:  # the nodes of the group are also peers of each other
+        peers = everyone
 
     guest_names: dict[Address, str] = {guest.address: guest.name for guest in exposure.guests}
     return Target(
@@ -393,11 +402,12 @@ def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member],
 def _list_permissions(target: Target, sources: Sources, inventory: Inventory, port: int | None) -> Iterator[Permission]:
     """Yield a permission for each of the target's rules. With a `port`, skip the rules that don't open it on the
     node itself. With --from, skip those that admit none of the `sources`."""
-    rules = target.exposure.rules or [AccessRule("*")]
+    rules = target.exposure.rules or [AccessRule("*")]  # a node without rules admits everybody
     for rule in rules:
         if port and not _opens_port(rule, target, port):
             continue
 
+        # A rule without a destination also opens the subnets behind the node. A `port` asks about the node alone.
         subnets: list[Network] = []
         if not port and not rule.destination and rule != NOBODY:
             subnets = drop_guest_nets(target.exposure.subnets, inventory)

@@ -169,7 +169,8 @@ class Adding:
         if not founder:
             mesh.signing.check_is_obeyed(mesh.nodes.values())
 
-        # A host that is approved already only gets a login. Anything else would be a change without a trial.
+        # For a host that is approved already, we only add its login to the file. Its settings are left alone, because
+        # this command, unlike `apply`, doesn't try a change out and undo it if it fails.
         new_hosts = {name: facts for name, facts in hosts.items() if name not in mesh.joined_facts}
         unshown_reach: Sequence[terminal.Shown] = ()  # what they will reach, unless the user has seen that table
         if new_hosts:
@@ -205,8 +206,8 @@ class Adding:
     def _prepare(self, mesh: _Mesh, new_hosts: Mapping[str, Facts | None]) -> Sequence[terminal.Shown]:
         """Choose the new hosts' addresses, refuse what can't work, and ask about their settings.
 
-        The table of what they will reach belongs to the command's first question. If there are no settings to ask
-        about, return that table, so that the caller can show it before signing.
+        The user should see a table of what the hosts will reach with the first question that they are asked. Return
+        that table if it is still to be shown, or an empty list if it came with the question about the settings.
         """
         names = list(new_hosts)
         reach = describe_reach(names, self.file, mesh.other_facts | mesh.joined_facts)
@@ -221,9 +222,9 @@ class Adding:
             self._confirm_settings(updates, mesh.signing.nodes.values(), reach)
             reach = []
 
-        overlooked = [name for name in names if self.file.overlooks(name)]
-        problem = "the file has access rules, but none for"
-        effects.confirm_opening(overlooked, self.choices.may_open, problem, yes=self.choices.yes)
+        hosts_without_rules = [name for name in names if self.file.overlooks(name)]
+        problem = "the file has access rules, but none for"  # the names follow
+        effects.confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
         return reach
 
     def _refuse_other_owners(self, name: str, node: Running) -> None:
@@ -296,12 +297,12 @@ class Adding:
             self._enrol(host, facts)
             return
 
-        if _is_unattached(facts):
+        if _is_unattached(facts):  # it is certainly in no mesh, so its settings can safely change first
             self._enrol(host, facts)
             self._run_join(host, invitation)
             return
 
-        # `wesher join` refuses to take a host out of another mesh, so it runs before any setting is changed.
+        # The host may be in another mesh. `wesher join` would then refuse, so it runs before any setting is changed.
         facts = self._run_join(host, invitation)
         if require_running(facts).is_approved:
             check_name(host, facts)

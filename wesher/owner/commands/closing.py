@@ -36,7 +36,8 @@ class Closing:
     left: list[str] = field(default_factory=list)  # the nodes on which something remains open
 
     def plan(self, nodes: Iterable[Facts]) -> None:
-        """Fill `updates` with what each of these nodes would close. A node that can't is set aside in the session."""
+        """Fill `updates` with the changes that would take access away on each node, and `left` with the nodes on which
+        something would remain open. A node that can't make its change is also marked as failed in the session."""
         for node in nodes:
             try:
                 changes = self._narrow(node)

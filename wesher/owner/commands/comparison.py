@@ -40,7 +40,8 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     updates = dict(list_updates(old, new))
     differences = list(_list_resets(old, new))
     differences += _compare_guests_routes(old, new)
-    differences += _compare_inventories(old.inventory, new.inventory)  # last, because it has a key for each new guest
+    # The effects above matter more to the reader than these rows, which include the public key of each new guest.
+    differences += _compare_inventories(old.inventory, new.inventory)
     deleted_assertions = list(dict.fromkeys(_list_deleted_assertions(old, new)))
 
     _refuse_idle_assertions(new)
@@ -74,7 +75,8 @@ def _refuse_idle_assertions(file: MeshFile) -> None:
     if not file.inventory.nodes:
         return
 
-    # Only the nodes know the tokens, so whatever a section or a rule names may exist.
+    # A token can admit nodes that the file doesn't list, and this command asks no node which tokens there are. So
+    # assume that every name or pattern in a rule or in a section's title stands for a node.
     possible_names: set[str] = set()
     for pattern in file.patterns:
         for rule in file.select_rules(pattern):
@@ -154,9 +156,12 @@ def list_updates(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, Update]]:
 
 
 def _list_resets(old: MeshFile, new: MeshFile) -> Iterator[_Difference]:
-    """Yield the keys that appear or disappear with an empty value. Such a key resets whatever has been set by hand,
-    whereas a setting that the file doesn't mention is left alone."""
-    labels_by_reset: dict[_Difference, list[str]] = {}
+    """Yield a row for each reset that only one of the two files has, with the nodes that it applies to.
+
+    A reset is a setting with an empty value. It undoes whatever has been set by hand, whereas a setting that the file
+    doesn't mention is left alone.
+    """
+    labels_by_reset: dict[_Difference, list[str]] = {}  # a label describes nodes, such as "db1" or "other web*"
     for label, pattern in _list_kinds_of_node(old, new):
         before = old.select_written(pattern)
         after = new.select_written(pattern)

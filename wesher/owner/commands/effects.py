@@ -212,7 +212,7 @@ def _group_guest_gains(update: Update, inventory: Inventory) -> dict[tuple[Acces
     A new guest gains rights without any change to the rules if a pattern matches its name.
     """
     old_guests = set(update.old.guests)
-    new_rules = update.new.rules or [AccessRule("*")]
+    new_rules = update.new.rules or [AccessRule("*")]  # a node without rules admits everybody
     names_by_gain: dict[tuple[AccessRule, str], list[str]] = {}
     for guest in update.new.guests:
         is_unaffected = guest in old_guests and update.old.rules == update.new.rules
@@ -220,10 +220,11 @@ def _group_guest_gains(update: Update, inventory: Inventory) -> dict[tuple[Acces
             continue
 
         old_rights = update.old.rules if guest in old_guests else [NOBODY]
+        # Rewrite each rule that matches the guest so that it names this guest alone.
         new_rights = [rule._replace(pattern=guest.name) for rule in new_rules if matches(rule.names, guest.name)]
         via = inventory.guests[guest.name].via
         for gain in dict.fromkeys(list_gains(old_rights, new_rights)):
-            nameless_gain = gain._replace(pattern="")
+            nameless_gain = gain._replace(pattern="")  # so that guests with the same gain share an entry
             names_by_gain.setdefault((nameless_gain, via), []).append(guest.name)
     return names_by_gain
 

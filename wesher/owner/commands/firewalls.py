@@ -26,16 +26,20 @@ def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes
             continue
 
         settings = _predict_settings(file, name, node_facts)
-        node = node_facts.running
         findings = node_facts.ingress.judge(
             settings.parse_if_valid("allow") or (),
             has_owner=bool(settings.get_explicit("owner")),
             is_gateway=bool(settings.get_explicit("routes")),
             asserted=file.select_required(name),
-            is_in_force=node is None or not is_wide_open(parse_rules(node.allow)),
+            is_in_force=not _runs_wide_open(node_facts),
         )
         warnings = [f"warning: {text}" for severity, text in findings if with_notes or severity is not Severity.NOTE]
         terminal.quote(name, warnings)
+
+
+def _runs_wide_open(facts: Facts) -> bool:
+    """Return whether wesher is running on the node, and filters nothing there."""
+    return facts.running is not None and is_wide_open(parse_rules(facts.running.allow))
 
 
 def confirm_lost_logins(
@@ -62,7 +66,7 @@ def confirm_lost_logins(
             continue
 
         source_settings = _predict_settings(file, source, facts.get(source))
-        if _is_redirected(host, source_settings):
+        if _will_resolve_into_mesh(host, source_settings):
             warnings += _explain_lost_login(host, source, node_facts, _predict_settings(file, name, node_facts))
         else:
             _warn_of_closed_ssh_port(host, node_facts)
@@ -99,7 +103,7 @@ def _find_jump_node(host: Host, hosts: Mapping[str, Host]) -> str:
     return ""
 
 
-def _is_redirected(host: Host, resolver: Settings) -> bool:
+def _will_resolve_into_mesh(host: Host, resolver: Settings) -> bool:
     """Return whether the name that ssh uses will point into the mesh, because a node with the settings `resolver`
     writes it into its hosts file."""
     ssh_name = host.configuration.get("hostname", "").lower()

@@ -194,10 +194,11 @@ def _refuse_different_owner(name: str, owner_keys: Collection[bytes], own_key: b
 
 
 def _refuse_unnamed_newcomers(inventory: Inventory, nodes: Mapping[str, Running], unnamed_hosts: Sequence[str]) -> None:
-    """Raise CommandError if the file's owners have signed anything yet, and a host that is only in the file, and not on
-    the command line, lacks an approval.
+    """Raise CommandError if one of the `unnamed_hosts` lacks an approval. Those are the hosts that are in the file, but
+    not on the command line.
 
-    An old copy of the file still has the login of a stolen machine, whose thief can give it a new key.
+    An old copy of the file still has the login of a stolen machine, whose thief can give it a new key. Nothing is
+    checked in a mesh for which the file's owners have signed nothing yet.
     """
     if not inventory.net:
         return
@@ -272,7 +273,7 @@ def _choose_net(founder: Host, facts: Mapping[str, Facts | None]) -> Network:
     if founder_facts.is_member and node is None:
         fix = founder.login.adapt_commands("sudo wesher leave")
         raise CommandError(f"{founder.name} has been in a mesh; start wesher there, or first run: {fix}")
-    if node and node.owners:  # if it was started by hand, no file has its net
+    if node and node.owners:  # ask the running agent: if it was started by hand, no settings file has its net
         return node.net
 
     with suppress(ValueError):

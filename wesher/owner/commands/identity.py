@@ -63,8 +63,9 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
 
     with project.open_session() as session:
         session.log_in({name: login})
-        before = session.one("reading its state", _await_settled, name, "nothing was changed")
-        if before.public_key and not inventory.owners:
+        before = session.one("reading its state", _await_identity, name, "nothing was changed")
+        node_has_owner = bool(before.public_key)  # only then does a key belong to its identity
+        if node_has_owner and not inventory.owners:
             raise CommandError(f"{name} has an owner, but the mesh file has none; first run: wesher-owner init")
 
         host = session.hosts[name]
@@ -136,7 +137,7 @@ def _advise_after_rename(project: Project, inventory: Inventory, old_name: str) 
     terminal.show("Its settings go by its name, so check them with: wesher-owner plan")
 
 
-def _await_settled(host: Host) -> Identity:
+def _await_identity(host: Host) -> Identity:
     """Return the node's identity, once it has kept or undone any change that it is trying. Raises HostError if that
     takes too long."""
 
@@ -145,13 +146,14 @@ def _await_settled(host: Host) -> Identity:
 
     answer = ask()
     if isinstance(answer, Trying):
-        answer = retry(IDENTITY_TIMEOUT_S, ask, _is_settled)
+        answer = retry(IDENTITY_TIMEOUT_S, ask, _is_trial_over)
     if not isinstance(answer, Identity):
         raise HostError("it is busy with another change")
     return answer
 
 
-def _is_settled(answer: object) -> bool:
+def _is_trial_over(answer: object) -> bool:
+    """Return whether the node has kept or undone its change. Until then, it answers with Trying."""
     return isinstance(answer, Identity)
 
 
@@ -199,12 +201,12 @@ class IdentityChange:
     def run_unsigned(self, before: Identity) -> Identity:
         """Make the change in a mesh without an owner, and return the new identity. Raises CommandError if it is refused
         or undone."""
-        if self._is_done(before):
+        if self._has_wanted_name_and_address(before):
             return before
 
         self._check_name(before)
         after = self._try(before, ChangeIdentity(name=Name(self.new_name), address=self.address))
-        if not self._is_done(after):
+        if not self._has_wanted_name_and_address(after):
             self._fail_as_undone(after)
         return after
 
@@ -218,7 +220,7 @@ class IdentityChange:
         signing = Signing.open(self.project.key, self.inventory, nodes)
 
         # An interrupted run may have left something to finish, or have made the whole change.
-        self._settle_record(signing, before, other_nodes)
+        self._finish_interrupted_changes(signing, before, other_nodes)
         new_certificate = signing.find_certificate(self.new_name, before.public_key)
         if new_certificate and self._was_made_earlier(signing, before):
             return before, new_certificate.address
@@ -238,15 +240,18 @@ class IdentityChange:
 
         replacement = self._sign(signing, old_certificate.public_key, self.address, notes, reach, yes=yes)
         after = self._try_replacement(before, replacement)
-        is_kept = after.public_key == replacement.new_key
-        self._pass_on(signing, other_nodes, replacement, is_kept=is_kept)
-        if not is_kept or not self._is_done(after):
+        has_new_key = after.public_key == replacement.new_key
+        self._pass_on(signing, other_nodes, replacement, is_kept=has_new_key)
+        if not has_new_key or not self._has_wanted_name_and_address(after):
             self._fail_as_undone(after)
         return after, self.address
 
     def follow_login(self, before: Identity, address: Address | None) -> Login:
-        """Return the login for the future, since ssh may have found the node by its former name or address.
-        `address` is its present one if the user has typed or signed that, and otherwise None."""
+        """Return the login to use after the change. It differs if ssh found the node by its former name or address.
+
+        `address` is the node's address after the change. It is None unless the user has typed or signed it: we don't
+        take a node's word for where to log in.
+        """
         login = self.host.login
         if not self.is_through_mesh:
             return login
@@ -256,7 +261,7 @@ class IdentityChange:
         uses_address = old_hostname == str(before.address)
         uses_name = old_hostname.partition(".")[0].lower() == name.lower()
         if uses_address and address != before.address:
-            new_hostname = str(address) if address else ""
+            new_hostname = str(address) if address else ""  # without one, the user is only told
         elif uses_name and self.new_name != name:
             domain = old_hostname[len(name) :]
             new_hostname = self.new_name + domain
@@ -281,13 +286,13 @@ class IdentityChange:
         facts[name] = self.session.one("reading its state", _read_own_state, name, "nothing was changed")
         return facts
 
-    def _is_done(self, identity: Identity) -> bool:
+    def _has_wanted_name_and_address(self, identity: Identity) -> bool:
         return identity.name.raw == self.new_name and self.address in (None, identity.address)
 
     def _was_made_earlier(self, signing: Signing, identity: Identity) -> bool:
         """Return whether the node has the wanted identity already. After a rename, the owner's record must confirm that
         its key has replaced one of the old name's, or the login may simply lead to another node."""
-        if not self._is_done(identity):
+        if not self._has_wanted_name_and_address(identity):
             return False
         if self.new_name == self.host.name:
             return True
@@ -297,7 +302,9 @@ class IdentityChange:
         replaced_keys = [old_key for old_key, new_key in record.replacements if new_key == present_key]
         return any(record.names.get(key) == self.host.name for key in replaced_keys)
 
-    def _settle_record(self, signing: Signing, identity: Identity, other_nodes: Mapping[str, Running]) -> None:
+    def _finish_interrupted_changes(
+        self, signing: Signing, identity: Identity, other_nodes: Mapping[str, Running]
+    ) -> None:
         """Finish any change that was interrupted: note in the owner's record which key the node has given up, and send
         that key's revocation to the other nodes that lack it. If no node has the revocation, only warn."""
         ledger = signing.ledger
@@ -310,8 +317,10 @@ class IdentityChange:
             unaware_nodes = [name for name in signing.list_unaware_nodes(key) if name in other_nodes]
             if not unaware_nodes:
                 continue
-            if key in map(encode_key, ledger.statements.revoked):
-                self._deliver(signing, unaware_nodes, key, ())  # with the revocations that other nodes have
+            some_node_has_revocation = key in map(encode_key, ledger.statements.revoked)
+            if some_node_has_revocation:
+                # Nothing new is needed, because every delivery includes the statements that the node has missed.
+                self._deliver(signing, unaware_nodes, key, statements=())
             else:
                 self._warn_of_revocation(key)
 
@@ -361,16 +370,16 @@ class IdentityChange:
         """Return notes on what the new name means for the node's settings, and on the access that it loses. Raises
         CommandError if it would cut off an open connection, which may be one of our own logins."""
         name = self.host.name
-        losses = self._ask_for_losses(other_nodes)
-        unchecked = [other for other in self.session.hosts if other != name and other not in losses]
-        self._refuse_unchecked_logins(unchecked, other_nodes)
+        losses_by_node = self._ask_for_losses(other_nodes)
+        silent_nodes = [other for other in self.session.hosts if other != name and other not in losses_by_node]
+        self._refuse_unchecked_logins(silent_nodes, other_nodes)
 
         notes = list(self._describe_section_changes())
         notes += self._describe_lost_access(other_nodes)
-        notes += self._describe_lost_routes(losses)
+        notes += self._describe_lost_routes(losses_by_node)
 
-        members = census.list_others(other_nodes.values(), self.session.hosts)
-        unchecked += [str(member.name) for member in members if member.is_expected]
+        members_without_login = census.list_others(other_nodes.values(), self.session.hosts)
+        unchecked = silent_nodes + [str(member.name) for member in members_without_login if member.is_expected]
         if unchecked:
             listed = abbreviate_list(unchecked)
             notes.append(f"Could not ask {listed} whether a rule allows {name} but not {self.new_name}.")
@@ -459,6 +468,8 @@ class IdentityChange:
         if any(key == new_key for key, _ in signing.ledger.list_names()):
             raise CommandError(f"nothing was signed, because {name} offers a key that has been approved before")
 
+        # `_KeyReplacement` relies on this order. Neither revocation goes into the owner's record yet, because only the
+        # outcome shows which one applies.
         signing.revoke(old_key, is_recorded=False, action="revoke old key")
         signing.approve(self.new_name, keys.public_key, keys.gossip_key, address, formerly=name)
         signing.revoke(new_key, is_recorded=False, action="revoke if undone")
@@ -516,7 +527,7 @@ class IdentityChange:
         with noting(f"Unless it has heard from this computer, {host.name} goes back. In two minutes, run this again."):
             try:
                 with terminal.step(host.name, activity, may_ask=host.needs_terminal):
-                    after = retry(IDENTITY_TIMEOUT_S, poll, _is_settled)
+                    after = retry(IDENTITY_TIMEOUT_S, poll, _is_trial_over)
             except HostError as error:
                 session.failures[host.name] = error
                 after = None
