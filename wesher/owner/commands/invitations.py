@@ -52,7 +52,8 @@ class Inviter:
         """Return an invitation with the cluster key and the contacts from one of the `nodes`. Raises CommandError if
         none supplies them, or if the file's owners are out of date.
 
-        That node has no say about the owners, the net, the new node's name, or the ports, which no access rule filters.
+        The node isn't trusted with the rest. The owners and the net come from the file, and the new node's name is left
+        empty. The ports must match the file too, because no access rule filters them.
         """
         inventory = file.inventory
         census.require_current_owners(nodes, inventory)
@@ -80,9 +81,9 @@ class Inviter:
     def _ask(self, host: Host, file_settings: Mapping[str, str]) -> Invitation:
         """Run `wesher invite` on a node. Raises HostError unless it prints a token with the file's ports."""
         command = ["wesher", "invite"]
-        at = self.at or find_public_address(host)
-        if at:
-            command.append(f"--at={at}")
+        public_address = self.at or find_public_address(host)
+        if public_address:
+            command.append(f"--at={public_address}")
         output = host.run_ok(command, timeout_s=TEST_TIMEOUT_S).output
 
         try:
@@ -293,18 +294,21 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         signing = Signing.open(project.key, inventory, census.list_running(facts))
         net = signing.ledger.net
 
-        # The node is expected at the address that the user has typed, or else at the one that follows from its name.
-        # The fingerprint is checked against that, even if the file gives the node another.
+        # A fingerprint covers an address too: the one that the user has typed, or else the default for the name.
         expected_address = address or derive(net, name.encode(), 0)
         public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, expected_address)
-        if address is None:
+
+        if address is None:  # the file may give the node another address than the expected one
             address = inventory.addresses.get(name.lower(), expected_address)
-        if address == expected_address:
-            _refuse_taken_address(signing, name, address, proof=drop_address(fingerprint) if fingerprint else proof)
+        if address == expected_address:  # otherwise, `signing.approve` reports a conflict
+            proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
+            _refuse_taken_address(signing, name, address, proof_for_any_address)
         signing.approve(name, public_key, gossip_key, address, countersign=True)
 
-        needs_setting = address != expected_address and not is_derived(net, name.encode(), address)
-        preparations = _describe_preparations(file, name, address if needs_setting else None)
+        address_to_set = None
+        if address != expected_address and not is_derived(net, name.encode(), address):
+            address_to_set = address  # the node would never pick it by itself
+        preparations = _describe_preparations(file, name, address_to_set)
         signed = signing.sign(*preparations, reach=describe_reach([name], file, facts), yes=yes)
         project.edit(write_node)
         signing.deliver(session, signed)

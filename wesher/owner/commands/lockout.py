@@ -154,7 +154,8 @@ class LockoutGuard:
         return reported is not None and reported.target == path.target
 
     def _is_kept(self, node: Facts, new: Mapping[str, str], served: Sequence[Guest], path: LoginPath) -> bool:
-        """Return whether a login that goes to or through the node still works with the `new` settings."""
+        """Return whether a login that goes to or through the node still works once the node has the `new` settings, and
+        serves the `served` guests."""
         is_routed = self._is_in_mesh(path.target) or _has_route(new, "routes", path.target)
         if not is_routed:
             return False
@@ -162,15 +163,18 @@ class LockoutGuard:
         is_from_unknown_node = self._is_in_mesh(path.source) and path.source not in self.node_names
         if not is_from_unknown_node:
             return self._lets_in(new, served, path)
-        if node.running:  # it knows the source's name, as of a node that a token has admitted, and checks this itself
+
+        # We don't know the source's name, perhaps because a token has admitted it. A running node does know the name,
+        # and makes this check itself.
+        if node.running:
             return True
 
         # Nobody can tell the source's name, so the login is only safe if no name loses this port.
         old_rules = parse_rules(dict(node.settings).get(ALLOW, ""))
         new_rules = parse_rules(new.get(ALLOW, ""))
-        if new_rules and not old_rules:
+        if new_rules and not old_rules:  # without rules, everything was open
             return False
-        lost_rules = list_gains(new_rules, old_rules)
+        lost_rules = list_gains(old=new_rules, new=old_rules)  # what we lose is what going back would gain
         return not any(is_open_to(rule, path.target, path.port) for rule in lost_rules)
 
     def _lets_in(self, settings: Mapping[str, str], served: Sequence[Guest], path: LoginPath) -> bool:

@@ -90,22 +90,31 @@ def find_losses(
 ) -> Losses:
     """Compare the nodes' tunnels from `before` and `after` the change of those in `turn`.
 
-    `changed` are the nodes of this turn and all earlier ones that have kept their change, or may have. A node that
-    shows no sign of life any more only counts as asleep if neither those nor the `turn` can explain that.
+    `changed` are the nodes, of this turn or an earlier one, that have kept their change or may have. A node that has
+    vanished counts as asleep if neither the `changed` nodes nor those in `turn` can be the cause.
     """
-    lost = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
-    silent = {*after.unreachable, *after.failed}
-    silent_or_lost = silent.union(*lost.values())
+    lost_peers = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
+    silent = {*after.unreachable, *after.failed}  # these haven't run their test
+    silent_or_lost = silent.union(*lost_peers.values())
     vanished = {name for name in silent_or_lost if not after.has_sign_of(name)}
 
     asleep = set()
-    for name in vanished.difference(changed, turn):
-        witnesses = {witness: before[witness] for witness, peers in lost.items() if name in peers}
+    for name in vanished:
+        if name in changed or name in turn:
+            continue
+        # The witnesses are the nodes that have lost their tunnel to this one.
+        witnesses = {witness: before[witness] for witness, peers in lost_peers.items() if name in peers}
         if _is_loss_unrelated(name, witnesses, changed) and _is_loss_unrelated(name, witnesses, turn):
             asleep.add(name)
 
+    unexplained_losses = {}
+    for name, peers in lost_peers.items():
+        unexplained_peers = peers - asleep
+        if unexplained_peers:
+            unexplained_losses[name] = sorted(unexplained_peers)
+
     return Losses(
-        lost={name: sorted(peers - asleep) for name, peers in lost.items() if peers - asleep},
+        lost=unexplained_losses,
         silent=sorted(silent - asleep),
         asleep=sorted(asleep),
         doubtful=sorted(vanished - asleep),

@@ -348,7 +348,7 @@ class _Judge:
             drift=drift,
             other_owners=other_owners,
             missing_owners=missing_owners,
-            is_waived=is_waived and not other_owners,
+            is_waived=is_waived and not other_owners,  # --allow-drift never excuses an owner that the file lacks
             unsigned_fix=unsigned_fix,
             assignments=_list_assignments(self._file, member, reported),
         )
@@ -362,14 +362,16 @@ class _Judge:
 
 
 def _find_differing_setting(file: MeshFile, name: str, reported: ReportedRules) -> str | None:
-    """Return the first of a member's allow, guests and accept-routes that differs from the file. One digest covers
-    both the rules and the guests, so `allow` may stand for either."""
+    """Return "allow", "guests" or "accept-routes", whichever setting of a member first differs from the file, or None.
+
+    The member reports a single digest of its rules and its guests. If we can't tell which differs, we blame "allow".
+    """
     rules = tuple(file.select_rules(name))
     guests = tuple(file.select_guests(name))
 
     if reported.digest != digest_rules(rules, guests):
-        is_open_as_meant = reported.is_wide_open and not rules
-        if is_open_as_meant and reported.has_guests:
+        is_wide_open_as_in_file = reported.is_wide_open and not rules
+        if is_wide_open_as_in_file and reported.has_guests:  # the rules agree, so blame the guests
             return "guests"
         if reported.digest == digest_rules(rules):  # the right rules, but no guests
             return "guests"
@@ -485,19 +487,22 @@ def _list_assignments(file: MeshFile, member: Member, reported: ReportedRules | 
 
 
 def _list_route_assignments(file: MeshFile, member: Member, reported: ReportedRules | None) -> Iterator[Assignment]:
-    """Yield the arguments that make a member accept the file's routes. It keeps any others that aren't in their way."""
+    """Yield the arguments of `wesher set` that make a member accept the file's routes.
+
+    The routes that the member already advertises or accepts are only removed if they conflict with the file's.
+    """
     name = member.name.raw
     wanted_routes = _list_file_routes(file, name)
     if not wanted_routes:
         return
 
-    # `wesher set` refuses guests in a subnet that the node both advertises and accepts.
-    guest_nets = _find_guest_gateways(wanted_routes, file.select_guests(name))
+    # Stop advertising the guests' subnets: `wesher set` refuses guests in one that is both advertised and accepted.
+    guest_nets = _find_guest_gateways(wanted_routes, file.select_guests(name)).keys()
     for subnet in member.subnets:
         if any(subnet.overlaps(net) for net in guest_nets):
             yield Assignment("routes", "-=", str(subnet))
 
-    # It also refuses accepted routes that overlap.
+    # Stop accepting other routes that overlap the file's, because `wesher set` refuses that too.
     if reported:
         for route in _list_reported_routes(reported):
             if route not in wanted_routes and any(route.network.overlaps(wanted.network) for wanted in wanted_routes):
@@ -557,7 +562,8 @@ def _list_rule_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
     arguments = " ".join(map(str, finding.assignments))
     yield _Fix(f"{aim}, run this there:", (f"sudo wesher set {arguments}",))
 
-    if finding.member.token:
+    if finding.member.token:  # such a node may be replaced at any time, so its template must change too
+        # A variable holds a setting's whole value, so it needs no removals.
         values = {setting: value for setting, operator, value in finding.assignments if operator != "-="}
         variables = tuple(f"{SETTABLE[setting].env_var}={value}" for setting, value in values.items())
         yield _Fix(

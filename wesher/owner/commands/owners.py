@@ -285,12 +285,14 @@ def _open_succession(
 
 
 def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Statements) -> None:
-    """Revoke the keys that only the leaver has revoked. The nodes forget a revocation along with its signer, and a
-    stolen machine still has its certificate.
+    """Revoke again the keys that no owner but the leaver has revoked.
 
-    Warn if such a key is still in use. A node that accepts a revocation drops the key's approval, so a remaining
-    approval is suspicious: the leaver may have planted the revocation on a node that missed their removal, hoping that
-    we would sign it, and so make it count everywhere.
+    When an owner is removed, the nodes forget that owner's revocations, so a stolen machine could come back with its
+    certificate.
+
+    Warn if such a key is still in use. That is suspicious, because a node drops a key's approval when it accepts the
+    revocation. The leaver may have planted the revocation on a node that still had them as an owner, hoping that our
+    signature would make it count everywhere.
     """
     statements = signing.ledger.statements
     nodes = signing.nodes.values()
@@ -301,7 +303,8 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
     for key in leavers_statements.revoked:
         if key in statements.revoked:
             continue
-        signing.revoke(encode_key(key), unknown=labels.get(key, _REVOKED_BEFORE))
+        fallback_label = labels.get(key, _REVOKED_BEFORE)  # shown if we know of no name that the key was signed for
+        signing.revoke(encode_key(key), unknown=fallback_label)
         if key in keys_in_use:
             signing.warnings.append(
                 f"the key {encode_key(key)} is still in use, and this locks it out for good. To drop the owner from a "
@@ -310,8 +313,11 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
 
 
 def _approve_again(signing: Signing, leavers_statements: Statements) -> list[Certificate]:
-    """Approve the nodes that only the leaver has approved, and return the certificates that lapse instead. The leaver
-    may have planted any of them, so a key is only signed if the node reports it at its own login."""
+    """Renew the approvals that no owner but the leaver has signed, and return the certificates that aren't renewed.
+
+    The leaver may have planted any of these certificates. So one is only renewed if we have logged in to that node, and
+    it has reported the same key.
+    """
     lapsing = []
     approved_names = set()
     for certificate in leavers_statements.certificates:
@@ -398,10 +404,10 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
     chosen = select_logins(inventory, words)
 
     with project.open_session() as session:
-        left_out = inventory.nodes.keys() - chosen.keys()
-        session.avoid(list_suspects(inventory, project.key.read_record(net), left_out))
+        excluded = inventory.nodes.keys() - chosen.keys()
+        session.avoid(list_suspects(inventory, project.key.read_record(net), excluded))
         session.log_in(chosen)
-        session.ask_for_left_out(chosen)
+        session.ask_for_left_out(chosen)  # about the logins that may lead to or through one of the `excluded` nodes
         nodes = _check_replaceable(project, session, chosen)
         _confirm_replacement(nodes, inventory, yes=yes)
 
@@ -412,12 +418,14 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
             noting(_describe_lockout(new_owner)),
             noting("The old key may still be an owner. Run the same command again."),
         ):
-            _put_first(session, nodes, new_owner.key)
+            _add_as_first_owner(session, nodes, new_owner.key)
             new_inventory = replace(inventory, owners=[new_owner])
             signing = Signing.open(new_key, new_inventory, stepwise.survey_all(session, nodes))
             _sign_anew(signing, project.key, former_statements)
             signing.deliver(session, signing.sign(yes=yes))
-            handed_over = _hand_over(session, dict.fromkeys(nodes, (new_owner.key,)))
+
+            wanted_owners = dict.fromkeys(nodes, (new_owner.key,))
+            handed_over = _hand_over(session, wanted_owners)
             stepwise.check_closed(handed_over)
 
         _save_replacement(project, new_key, new_owner, locked_out=inventory.nodes.keys() - nodes.keys())
@@ -446,7 +454,7 @@ def _confirm_replacement(nodes: Mapping[str, Running], inventory: Inventory, *, 
     terminal.confirm("Replace the owner?", *lines, warnings=warnings, is_given=yes, no="nothing was changed")
 
 
-def _put_first(session: Session, nodes: Mapping[str, Running], owner_key: bytes) -> None:
+def _add_as_first_owner(session: Session, nodes: Mapping[str, Running], owner_key: bytes) -> None:
     """Put a new owner at the start of the list of each node that lacks them."""
     wanted = {}
     for name, node in nodes.items():
@@ -482,7 +490,8 @@ def _renew_copies(project: Project, session: Session, nodes: Collection[str]) ->
 def _check_replaceable(project: Project, session: Session, names: Collection[str]) -> dict[str, Running]:
     """Return the nodes' state. Raises CommandError unless all answer, have an owner, and require approvals.
 
-    A thief can make this fail, and locking them out takes the new key, so the user is then offered to create it anyway.
+    Whoever has stolen the old key can make these checks fail, and locking that thief out takes a new key. So if the
+    logins work but a later check fails, we offer to create the new key before raising the error.
     """
     with noting("To lock out a node that you cannot log in to, name all those that you want to keep."):
         session.require(names, "nothing was changed")
@@ -531,9 +540,11 @@ def _describe_lockout(new_owner: OwnerEntry) -> str:
 def _sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statements) -> None:
     """Add to the new key's batch all the former owners' revocations, and an approval for each node that stays.
 
-    Without those revocations, nodes that were renamed or stolen would come back as failed ones. A thief may have signed
-    any of the former certificates, so those only lead to warnings, but the old key's record is the user's own. Raises
-    CommandError if a node has a key that is revoked, or that this record has for another name.
+    Without those revocations, nodes that were renamed or stolen would reappear as failed members.
+
+    The old key's record is the user's own, so we trust it. Raises CommandError if it has a node's key under another
+    name, or if that key is revoked. A conflict with a former certificate only adds a warning, because a thief may have
+    signed that certificate.
     """
     net = signing.ledger.net
     old_record = old_key.read_record(net)

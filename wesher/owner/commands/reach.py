@@ -71,7 +71,7 @@ def describe_reach(
     """
     destinations = [node for node in _list_destinations(newcomers, file, facts) if node.name != formerly]
     if not any(_has_other_machine(newcomers, node.name) for node in destinations):
-        return []
+        return []  # a lone newcomer has nothing to reach but itself
 
     parts: list[terminal.Shown] = []
     table = _make_table(destinations, newcomers, file)
@@ -117,10 +117,12 @@ def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[
 
     # A section can give some of a token's nodes other settings than the rest, so it is a destination of its own.
     narrower_sections = [pattern for pattern in file.patterns if matches(tokens, pattern)]
-    labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}
+    labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}  # how each name is shown
+
+    # A token's pattern stands for all the members that match it, apart from those that advertise subnets.
     for name, member in unsurveyed_members.items():
-        if member.subnets or not matches(tokens, name):  # otherwise its token stands for it
-            labels.setdefault(name, str(Name(name)))
+        if member.subnets or not matches(tokens, name):
+            labels.setdefault(name, str(Name(name)))  # escaped, because the name comes from a node
 
     destinations = []
     for name, label in labels.items():
@@ -145,17 +147,17 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
     """Yield the rights that the destination grants now, and those that it will after a restart or the next `apply`."""
     inventory = file.inventory
     facts = destination.facts
-    from_file = file.select(destination.name)
-    in_file = _read_rights(from_file, destination.advertised, inventory)
+    file_settings = file.select(destination.name)
+    in_file = _read_rights(file_settings, destination.advertised, inventory)
 
     if facts is None:  # we can only go by the file
         in_force = coming = in_file
     else:
-        saved = dict(facts.settings)
+        after_restart = dict(facts.settings)  # the saved settings
         resets = dict.fromkeys(facts.from_file, "")  # `apply` resets what an earlier version of the file has set
-        after_apply = saved | resets | from_file
+        after_apply = after_restart | resets | file_settings
         in_force = _read_rights(read_settings_in_force(facts), (), inventory)
-        coming = _read_rights(saved, (), inventory) | _read_rights(after_apply, (), inventory)
+        coming = _read_rights(after_restart, (), inventory) | _read_rights(after_apply, (), inventory)
 
     for right, names in (in_force | coming).items():
         if right not in in_force:

@@ -140,14 +140,14 @@ def _point_out_stranded_guests(project: Project, name: str) -> None:
 def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
     """Revoke devices, stop wesher on those that are nodes, and take them out of the file.
 
-    The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen. Raises
-    CommandError if the user declines, a later step fails, or a device may still have access afterwards.
+    The revocation is the one step that must happen, so it comes first, even though it may cut off our login to a node.
+    Raises CommandError if the user declines, a later step fails, or a device may still have access afterwards.
     """
     file = project.read_trusted()
     inventory = file.inventory
     targets = _include_guests_of_nodes(_sort_out(project, inventory, words), inventory)
     guests = [name for name in inventory.guests if matches(targets.guests, name)]
-    expected = _predict_file(project, targets.words, guests)
+    new_file = _predict_file(project, targets.words, guests)
 
     note = f"This also updates {project.path}"
     if guests:
@@ -169,7 +169,7 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
 
         try:
             if guests:
-                _tidy_up(project, session, file, expected, guests, cut_off, is_final=not revoked.unconfirmed, yes=yes)
+                _tidy_up(project, session, file, new_file, guests, cut_off, is_final=not revoked.unconfirmed, yes=yes)
             elif revoked.has_guests:
                 terminal.show(_TIDY_UP_HINT)
         finally:  # a device that may still have access matters more than an error in tidying up
@@ -212,16 +212,22 @@ def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> T
     group_patterns: list[str] = []
     for group in groups:
         group_patterns += expand_word(inventory, group)
+    reviewed_patterns = _list_reviewed_patterns(project, groups)
 
-    trusted_groups = project.trust_file.read().groups
-    reviewed_patterns: list[str] = []
-    for group in groups:
-        reviewed_patterns += trusted_groups.get(group, ())
-
+    # A name that the file doesn't know goes into both lists, unless it ends in `*`, which makes it a token's pattern.
     node_words = [name for name in names if name.lower() not in inventory.guests]
     node_words += [node for node in inventory.nodes if matches(group_patterns, node) and node not in names]
     guest_names = [name for name in names if name not in inventory.nodes and not name.endswith("*")]
     return Targets(node_words, guests=guest_names + group_patterns, reviewed=guest_names + reviewed_patterns)
+
+
+def _list_reviewed_patterns(project: Project, groups: Iterable[str]) -> list[str]:
+    """Return the patterns that these groups had when the user last trusted the file."""
+    trusted_groups = project.trust_file.read().groups
+    patterns: list[str] = []
+    for group in groups:
+        patterns += trusted_groups.get(group, ())
+    return patterns
 
 
 def _list_regrouped(project: Project, inventory: Inventory, words: Sequence[str]) -> list[tuple[str, str, str]]:
@@ -280,10 +286,11 @@ def _tidy_up(
     is_final: bool,
     yes: bool,
 ) -> None:
-    """Take revoked guests out of the settings of the nodes that admitted them. They stay in their groups until the
-    revocation `is_final`, so that the command can be repeated.
+    """Take revoked guests out of the settings of the nodes that admitted them.
 
-    The user has agreed to the step from the file `before` to the `expected` one, and is asked about anything more.
+    `is_final` means that the serving nodes have confirmed the revocation. Until then, the guests stay in the file's
+    groups, so that the command can be repeated. The user has already agreed to the changes between the files `before`
+    and `expected`, and is only asked if the nodes would change in other ways too.
     """
     with terminal.noting(_TIDY_UP_HINT):
         if is_final:
@@ -337,7 +344,7 @@ class _Revocation:
     def run(self, consent: Consent, *, is_stolen: bool = False) -> Revoked:
         """Find out what the targets stand for, ask the user, and lock it all out.
 
-        We don't log in to a node that is being revoked, because it would get a sudo password. If the device
+        We don't log in to a node that is being revoked, because that could hand it our sudo password. If the device
         `is_stolen`, we also avoid other logins that may lead to or through its host. Raises CommandError if the user
         declines, or the revocation can't be made.
         """
@@ -352,7 +359,7 @@ class _Revocation:
         self._protect_own_logins(list_suspects(self.inventory, record, target_names), plan.guests)
 
         keys = []
-        if plan.signing and plan.signing.nodes:
+        if plan.signing and plan.signing.nodes:  # there is something to sign, and a running node to deliver it to
             keys = _decide_on_keys(self.project, plan.signing, plan.words)
         is_signing_agreed = _ask(consent, plan.guests, plan.signing if keys else None)
 
@@ -360,7 +367,8 @@ class _Revocation:
         if plan.signing is None:
             return revoked
         terminal.show(*_remind_of_guests(facts, self.targets.guests))
-        return revoked._replace(deaf=self._list_deaf(logins, facts))
+        nodes_with_failed_agent = self._list_deaf(logins, facts)
+        return revoked._replace(deaf=nodes_with_failed_agent)
 
     def _read_record(self) -> OwnerRecord:
         """Return what the user has signed, unless only guests are revoked. Raises CommandError if one of the file's
@@ -381,10 +389,12 @@ class _Revocation:
         return logins
 
     def _survey(self, logins: Mapping[str, Login]) -> dict[str, Facts]:
-        """Log in, and return the nodes' facts. Where the agent fails, or the node is being removed, these are only what
-        root can tell without the agent."""
+        """Log in, and return the nodes' facts.
+
+        If a node's agent fails, or the node is being removed, we only get what root can read without the agent.
+        """
         session = self.session
-        leaving = list(session.hosts)  # `remove` has logged in to them already
+        leaving = list(session.hosts)  # so far, the session only has the nodes that `remove` is about to remove
         session.log_in(logins, any_will_do=True)
         facts = session.each("reading its state", _read_facts, logins)
         facts |= session.survey_failed(logins)
@@ -411,12 +421,12 @@ class _Revocation:
         return [served.via for served in find_guests(self.inventory, facts, self.targets.guests)]
 
     def _plan(self, facts: Mapping[str, Facts]) -> _Plan:
-        """Work out which guests and which words to revoke, and warn of the devices that the user may have meant too.
-        Raises CommandError if a target stands for nothing."""
+        """Work out which guests, nodes, keys and tokens to revoke, and warn of other devices that the user may have
+        meant too. Raises CommandError if a target stands for nothing."""
         inventory = self.inventory
         patterns = self.targets.guests
         matching_guests = _confirm_unreviewed(find_guests(inventory, facts, patterns), inventory, self.targets)
-        spared = self._list_own_tunnels(matching_guests)
+        spared = self._list_own_tunnels(matching_guests)  # our own logins come from these guests
         leaving_guests = [served for served in matching_guests if served not in spared]
         for warning in describe_renamed(inventory, facts, patterns):
             terminal.warn(warning)
@@ -455,14 +465,15 @@ class _Revocation:
         key = self.project.key
         guest_names = {served.guest.name.raw.lower() for served in guests}
         non_guests = [word for word in self.targets.words if word.lower() not in guest_names or _is_key(word)]
+
         is_owner = key.exists and key.read_public().key in self.inventory.owner_keys
         if not self.targets.words:
             return None, []
-        if not non_guests and not is_owner:  # revoking a guest takes no owner
+        if not non_guests and not is_owner:  # all words name guests, which a user may revoke without being an owner
             return None, []
 
-        # A guest's name may be that of an approved node too.
         signing = Signing.open(key, self.inventory, census.list_running(facts))
+        # Keep a guest's name too if a node has been approved under the same name.
         words = [word for word in self.targets.words if word in non_guests or signing.ledger.find_keys(word)]
         if not words:
             return None, []
@@ -470,13 +481,16 @@ class _Revocation:
         if signing.nodes:
             for word in words:
                 _find_keys(signing, word)  # raises if there are none
-        elif not guests:
+        elif not guests:  # with guests, `_carry_out` cuts those off before it raises this error
             raise CommandError(_NOBODY_TO_TELL)
         return signing, words
 
     def _protect_own_logins(self, nodes: Sequence[Suspect], guests: GuestRevocation) -> None:
-        """Raise CommandError if the login to a node that stays depends on the `nodes` or `guests` that go, unless its
-        source is named in `cut_off`. No node is asked, because its word must not hold up a revocation."""
+        """Raise CommandError if revoking these `nodes` and `guests` would cut off our login to a node that stays.
+
+        The user can allow that by naming the login's source in `cut_off`. We go by what this computer knows, because a
+        node could otherwise hold up a revocation by lying.
+        """
         leaving = {node.name for node in nodes}
         entries = self.inventory.guests
         guest_names: dict[Address, str] = {entry.address: name for name, entry in entries.items()}
@@ -497,9 +511,10 @@ class _Revocation:
     def _carry_out(self, plan: _Plan, keys: Sequence[str], *, is_signing_agreed: bool) -> Revoked:
         """Cut off the guests, and then revoke the `keys`. Raises CommandError if no node takes the signatures."""
         has_guests = bool(plan.guests.guests)
-        unconfirmed = []
+        unconfirmed = []  # the guests whose serving nodes haven't confirmed that they are cut off
         if has_guests:
-            with self.session.forgiving():  # a node with a full disk can still take a signature
+            # Keep using a node that fails here. Even with a full disk, it can still take a signature.
+            with self.session.forgiving():
                 unconfirmed = plan.guests.carry_out(self.cut_off)
 
         nodes = []
@@ -552,8 +567,11 @@ class _Outage:
 
 
 def _ask(consent: Consent, guests: GuestRevocation, signing: Signing | None) -> bool:
-    """Ask about all devices at once, and return whether that has covered the signatures. Raises CommandError if the
-    user declines, or if there is nothing to do but sign, and no node would accept that."""
+    """Ask the user to confirm the revocation of the `guests` and of the keys in `signing`, in a single question.
+
+    Return True if the user has agreed to the signatures, and False if the question was only about the guests. Raises
+    CommandError if the user declines, or if there are no guests and no node would accept our signature.
+    """
     if signing is None:
         consent.require_for_devices(guests, None)
         return False
@@ -561,7 +579,8 @@ def _ask(consent: Consent, guests: GuestRevocation, signing: Signing | None) -> 
     if not guests.guests:
         signing.check_is_obeyed(signing.nodes.values())
     elif signing.warnings and consent.yes:
-        # --yes never accepts a warning about a signature. The guests must not wait for that, so it is left for later.
+        # --yes never accepts a warning about a signature. So that this doesn't delay cutting off the guests, the user
+        # is asked about the signatures afterwards.
         consent.require_for_devices(guests, None)
         return False
 
@@ -570,10 +589,10 @@ def _ask(consent: Consent, guests: GuestRevocation, signing: Signing | None) -> 
 
 
 def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, targets: Targets) -> list[ServedGuest]:
-    """Return the guests to revoke. Those whose place in a group the user hasn't reviewed are left out, unless the user
-    agrees now.
+    """Return the guests to revoke, after asking about any that only match through an unreviewed change to a group.
 
-    A commit may have put a guest that only the nodes know into a group, which `_list_regrouped` can't see (F-210).
+    Someone may have edited a group so that it matches a guest that the nodes serve but the file doesn't list.
+    `_list_regrouped` can't detect that (F-210). Such guests are left out unless the user agrees.
     """
     reviewed = []
     unreviewed_names = []
@@ -637,7 +656,8 @@ def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets
 def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) -> list[str]:
     """Prepare the revocations for the `words`, without signing them, and return their keys.
 
-    These include the keys that the same nodes have had under other names, if any node lacks their revocation.
+    A node that has changed its name or address has had other keys. Each of those is included too, unless all the nodes
+    that we have reached hold its revocation already.
     """
     if project.key.successor.exists:
         terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
@@ -657,7 +677,7 @@ def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) ->
 def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_agreed: bool) -> list[str]:
     """Sign and deliver the revocations, and return the nodes of the file that have lost all their keys.
 
-    Unless it `is_agreed` already, the user is asked first, even with --yes.
+    `is_agreed` means that the user has confirmed the signatures. Otherwise they are asked first, even with --yes.
     """
     signing.check_is_obeyed(signing.nodes.values())
     signed = signing.sign_as_agreed() if is_agreed else signing.sign(yes=False)
@@ -672,6 +692,8 @@ def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_
 
     locked_out = [name for key, name in ledger.list_names() if key in keys and has_lost_all_keys(name)]
     _warn_if_ignored(session, signing, locked_out)
+
+    # `locked_out` may have a token's pattern. A node that matches it stays if it has a valid key of its own.
     return [node for node in signing.inventory.nodes if matches(locked_out, node) and has_lost_all_keys(node)]
 
 
@@ -720,13 +742,14 @@ def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:
 def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
     """Return the nodes and tokens that the `words` stand for, as far as that can be told without asking any node.
 
-    Warn of a word that may be a node which we can't identify, because we might then log in to it.
+    Warn of a word that we can't identify. It may be a node behind one of the logins, which we then fail to avoid.
     """
     targets: set[str] = set()
     for word in words:
         keys = _find_recorded_keys(record, inventory, word)
-        aliases = {record.names[key] for key in keys if key in record.names}
+        aliases = {record.names[key] for key in keys if key in record.names}  # the names that the device has had
         aliases.add(word)
+
         listed_nodes = {node for node in inventory.nodes if matches(aliases, node)}
         unlisted_names = {alias for alias in aliases if not _is_key(alias) and not inventory.find_node(alias)}
         targets |= listed_nodes | unlisted_names

@@ -85,15 +85,19 @@ class Rollout:
         """Return a rollout of the `new` file, in which guests were added or removed, to the nodes that this affects."""
         old_guests = old.inventory.guests
         new_guests = new.inventory.guests
-        edited_guests = {}  # with the serving node of each
+        edited_guests = []
+        serving_nodes = set()
         for name, entry in {**old_guests, **new_guests}.items():
             if old_guests.get(name) != new_guests.get(name):
-                edited_guests[name] = entry.via
+                edited_guests.append(name)
+                serving_nodes.add(entry.via)
 
-        def is_affected(name: str) -> bool:
-            return name in edited_guests.values() or old.select(name) != new.select(name)
+        def is_affected(node: str) -> bool:
+            return node in serving_nodes or old.select(node) != new.select(node)
 
         selection = _select_affected(new.inventory, is_affected)
+
+        # If adding a guest fails, the rollout just stops. If removing one fails, it must still take access away.
         is_addition = any(name not in old_guests for name in new_guests)
         return cls(project, session, new, selection, cut_off, edited_guests, may_fall_back=not is_addition)
 
@@ -125,12 +129,16 @@ class Rollout:
         return [name for name, plan in self.plans.items() if plan.answer.digest is not None]
 
     def plan(self, chosen: Collection[str]) -> None:
-        """Ask the `chosen` nodes what would change. Raises CommandError if an assertion matches no node."""
+        """Work out what the file would change on the `chosen` nodes, and show any warnings about that.
+
+        The results go into `plans` for the settings, `serving` for the guests, and `members` for the nodes without a
+        login. Raises CommandError if an assertion in the file matches no node.
+        """
         self._gather_facts()
         history = GuestHistory.pool(self.facts, self.project.list_revoked_guests(self.file.inventory))
         names = self.names
         names_and_tokens = names + list_tokens(self.nodes.values(), self.file.inventory)
-        if not self.edited_guests:
+        if not self.edited_guests:  # a command that only edits guests skips this check
             self._check_assertions(names_and_tokens, history)
 
         self.guard = LockoutGuard.observe(self.session, self.file.inventory, self.facts, self.cut_off)
@@ -183,7 +191,8 @@ class Rollout:
     def _check_assertions(self, names: Collection[str], history: GuestHistory) -> None:
         """Raise CommandError if an assertion in the file matches no node, and so could never fail.
 
-        Revoking a device doesn't turn its name into a typo, so revoked nodes and former guests still count.
+        If any node has failed, add an obstacle instead. Revoking a device doesn't turn its name into a typo, so revoked
+        nodes and former guests still count as matches.
         """
         revoked = []
         for node in self.nodes.values():
@@ -195,7 +204,8 @@ class Rollout:
             return
         if not self.session.failures:
             raise CommandError(mistakes[0])
-        # A node that has failed may be the one that knows the name, so access may still be taken away.
+        # The name may be valid, and known only to a node that has failed. Unlike an error, an obstacle lets the run go
+        # on to take access away.
         self.obstacles.append(mistakes[0])
 
     def _leave_out_revoked(self, history: GuestHistory) -> None:
@@ -248,8 +258,9 @@ class Rollout:
             deviations.append(f"the guests of {name} could not be checked")
 
         drift = list_setting_drift(self.file, facts)
-        has_saved_settings = name not in self.plans or name in self.applied
-        if has_saved_settings and {"allow", "guests", "accept-routes"}.intersection(drift):
+        has_other_access_rules = not {"allow", "guests", "accept-routes"}.isdisjoint(drift)
+        has_pending_change = name in self.plans and name not in self.applied
+        if has_other_access_rules and not has_pending_change:
             deviations.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
         return deviations
 
@@ -265,7 +276,8 @@ class Rollout:
     def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
         """Ask a node which of its settings the file would change.
 
-        Raises HostError if the node refuses the settings, or if they would cut off one of our own logins.
+        `non_relays` are the nodes that the file keeps from relaying. Raises HostError if the node refuses the settings,
+        or if they would cut off one of our own logins.
         """
         values = self.file.select(host.name)
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
@@ -277,7 +289,7 @@ class Rollout:
             self.guard.check_settings(facts, wanted_settings, wanted_guests)
             answer = host.ask(request, Plan, TEST_TIMEOUT_S)
             update = effects.Update.of(dict(facts.settings), _list_changes(answer, values))
-        except (KeyError, ValueError):
+        except (KeyError, ValueError):  # an unknown setting, or a value that doesn't parse
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
         except HostError as error:
             is_outsider = self.file.inventory.owners and not facts.is_member  # as after a rebuild
@@ -322,13 +334,16 @@ class Rollout:
         terminal.show_remarks()
 
     def _log_in(self) -> list[str]:
-        """Log in to all nodes, whose tunnels are at stake too. Return the chosen ones that we have reached."""
+        """Log in to all nodes, and return the chosen ones that we have reached.
+
+        The nodes that weren't chosen are needed too, because the change may break their tunnels.
+        """
         session = self.session
         chosen = self.selection.chosen
         session.log_in(list_logins(self.file.inventory))
 
         if self.may_fall_back:
-            # Access can still be taken away on a node where an earlier step of the command has failed.
+            # Include the nodes that have failed since their login, because access can still be taken away there.
             reached = [name for name in chosen if session.hosts[name].is_logged_in]
         else:
             reached = [name for name in chosen if name in session.working]
@@ -404,7 +419,7 @@ class Rollout:
             except CommandError as refusal:
                 error.add_note(str(refusal))
                 raise error from None
-        else:
+        else:  # there is nothing to take away, but `_close` still reports what may be open
             error.add_note("Nothing was changed.")
 
         withdrawn = self.serving.withdraw()
@@ -437,7 +452,8 @@ class Rollout:
         """Make the planned change, which may turn off the filtering of the `opened` nodes.
 
         Guests lose their rights before any setting changes, and gain new ones afterwards. Raises CommandError if the
-        change has to stop. If it `may_fall_back`, the remaining nodes then still take away the access that they should.
+        change has to stop. With `may_fall_back`, the nodes that are still unchanged first get the part of the change
+        that takes access away.
         """
         self.serving.obtain_keys()
         self.serving.record()
@@ -511,7 +527,8 @@ class Rollout:
         """Change these nodes at the same time, and test the tunnels. Raises CommandError if a node fails, or if the
         change may have broken a tunnel.
 
-        A node rolls back if it loses any tunnel, since it can't know why. So it tries again if a peer was only asleep.
+        A node rolls back if it loses any tunnel, since it can't know why. If it turns out that the lost peers have only
+        fallen asleep, we send the settings again.
         """
         self._send_settings(turn, may_open)
         losses = watch.await_recovery(turn, self.applied)
@@ -606,7 +623,9 @@ def plan(
     with project.open_session() as session:
         rollout = Rollout(project, session, file, selection, cut_off)
         with rollout.reporting(as_json=as_json):
-            logins = list_logins(file.inventory) if file.inventory.guests else selection.logins
+            logins = selection.logins
+            if file.inventory.guests:  # any node may know of a guest's revocation
+                logins = list_logins(file.inventory)
             session.log_in(logins)
             rollout.plan(selection.chosen)
 
@@ -638,7 +657,7 @@ def apply(
     as_json: bool,
 ) -> None:
     """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards, or
-    ProblemFound if one has taken over guests whose endpoint doesn't lead to it."""
+    ProblemFound if a node has taken over serving some guests, but their endpoint doesn't reach it."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
 
@@ -654,6 +673,7 @@ def apply(
             rollout.require_match()
             rollout.conclude(project.path)
 
+            # A node takes over by getting the guest-key that it lacked when the plan was made.
             new_hubs = [name for name, plan in rollout.serving.plans.items() if plan.missing_key]
             if not verify_endpoints(session, rollout.file.inventory, new_hubs):
                 raise ProblemFound

@@ -220,12 +220,12 @@ class Signing:
         if countersign:
             existing = [signed for signed in existing if self.ledger.has_signed(signed)]
         if existing:
-            self._repeated += existing
+            self._repeated += existing  # to be delivered again, without a new signature
             return
 
         present_name = formerly or name
         self.check_address(present_name, address)
-        claim = self._list_used_addresses(present_name).get(address)
+        claim = self._list_used_addresses(present_name).get(address)  # as in "web1 says that db1 has it"
         if claim:
             self.warnings.append(f"{name} gets the address {address}, but {claim}")
 
@@ -241,11 +241,11 @@ class Signing:
             if is_admitted_by_token and member.public_key == public_key and member.name.raw != name:
                 raise KeyInUse(name, member.name)
 
-    def approve_in_place(self, name: str, node: Running, known: Mapping[Address, str] = {}) -> None:
+    def approve_in_place(self, name: str, node: Running, former_holders: Mapping[Address, str] = {}) -> None:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
-        `known` has the addresses that earlier owners have approved, with their names. The node may have chosen its
-        address itself, so an unexpected one adds a warning. Raises CommandError if it isn't set up for this mesh.
+        `former_holders` are the names that earlier owners have approved, by address. The node may have chosen its
+        address itself, so an unexpected one adds a warning. Raises CommandError if the node isn't set up for this mesh.
         """
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
@@ -254,10 +254,11 @@ class Signing:
         certificate = self.find_certificate(name, node.public_key)
         certified_address = certificate.address if certificate else None
         fixed_address = self.inventory.addresses.get(name.lower())
-        is_expected = address in (fixed_address, certified_address) or address in known
+        former_holder = former_holders.get(address)
+        is_expected = address in (fixed_address, certified_address) or former_holder == name
 
-        if address in known and known[address] != name:
-            self.warnings.append(f"{name} asks for {address}, which was approved for {Name(known[address])}")
+        if former_holder is not None and former_holder != name:
+            self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holder)}")
         elif not is_expected and not is_derived(node.net, name.encode(), address):
             usual = derive(node.net, name.encode(), 0)
             self.warnings.append(f"{name} has chosen the address {address} itself; its name would give it {usual}")
@@ -267,8 +268,8 @@ class Signing:
     def _revoke_other_keys(self, name: str, key: str) -> None:
         """Decide to revoke the valid keys of a name, apart from `key`.
 
-        One that is approved for another name too is spared. Otherwise, whoever has stolen an owner's key could sign
-        this name with a victim's key, to have that revoked.
+        A key that is also approved for another name is spared. Otherwise, a thief with an owner's key could approve a
+        victim's key under this name, and so trick us into revoking it.
         """
         valid_keys = self.ledger.find_keys(name) - self.ledger.find_revoked()
         for old_key in sorted(valid_keys - {key}):

@@ -346,22 +346,23 @@ def _explain_other_endpoints(survey: Survey) -> None:
 def _quote_problems(survey: Survey) -> None:
     """Quote each node's problems and warnings, starting with the nodes whose firewall is closed.
 
-    Every node complains about one that is down, each in slightly different words, so only the first is quoted.
+    When a node is down, all the others complain about it in slightly different words, so we quote only the first.
     """
     down = survey.find_down()
     firewalled = survey.find_firewalled()
     firewalled_first = sorted(survey.all_reports, key=lambda report: report.name not in firewalled)
 
-    mentioned: set[str] = set()  # the nodes that are down, and that a quoted problem is about
+    reported_as_down: set[str] = set()
     for report in firewalled_first:
-        subjects = survey.find_subjects(report.name)
-        repeated = {problem for problem, names in subjects.items() if names <= mentioned}
+        subjects = survey.find_subjects(report.name)  # for each problem, the other nodes that it is about
+        repeated = {problem for problem, names in subjects.items() if names.issubset(reported_as_down)}
         new_problems = [problem for problem in report.problems if problem not in repeated]
         warnings = [f"warning: {text}" for text in report.warnings]
         terminal.quote(report.name, new_problems + warnings)
 
         for problem in new_problems:
-            mentioned.update(down & subjects.get(problem, set()))
+            names = subjects.get(problem, set())
+            reported_as_down.update(names & down)
 
 
 def _describe_members(members: MemberCheck) -> list[terminal.Shown]:
@@ -432,7 +433,7 @@ def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) 
 def _report_node(
     file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health, history: GuestHistory
 ) -> NodeReport:
-    """Return the report of a running node. `owners` are the keys of those that it should have."""
+    """Return the report of a running node. `owners` are the owner keys that the node should have."""
     name = facts.name.raw
     node = require_running(facts)
     drift = list_drift(file, facts)
@@ -440,7 +441,7 @@ def _report_node(
     has_other_owners = set(node.owners) != owners
 
     problems = []
-    if has_other_owners and not file.inventory.owners:
+    if has_other_owners and not file.inventory.owners:  # if the file has owners, `deviations` covers this
         problems.append("its owners differ from those of most nodes")
     problems += health.problems[: terminal.MAX_REMARKS]
     problems += _list_guest_problems(file.inventory, facts, history)
@@ -485,14 +486,16 @@ def _attribute_problems(
 ) -> NodeReport:
     """Return the report with the state "affected" if other nodes are the cause of all its problems, or else unchanged.
 
-    `subjects` has the nodes that each problem is about. A node whose firewall has closed still reaches the others, so
-    it is they who see the symptoms, as they do when it is down.
+    `subjects` maps each problem to the other nodes that it is about. Those are the cause if they are all `down`, or if
+    each problem involves a `firewalled` node. Such a node blocks incoming traffic but can still send, so the symptoms
+    show up on its peers.
     """
     if report.state != "problem" or report.name in firewalled:
         return report
     if any(problem not in subjects for problem in report.problems):  # that one isn't about another node
         return report
-    if all(names <= down for names in subjects.values()):
+    involved_nodes: set[str] = set().union(*subjects.values())
+    if involved_nodes.issubset(down):
         return replace(report, state="affected")
 
     culprits: set[str] = set()
@@ -505,9 +508,10 @@ def _attribute_problems(
 
 
 def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
-    """Return a text for each way in which a node differs from the file and that `apply` never fixes, by setting.
+    """Return the differences between a node and the file that `apply` never fixes, as a message for each setting.
 
-    The node chooses none of the words, apart from the plain host names that a fix removes from its `unsigned`.
+    The messages are safe to show. The only words in them that the node can choose are plain host names, in the command
+    that removes those names from its setting `unsigned`.
     """
     texts = {}
     owner_differences = list(census.compare_owners({name: node}, inventory))
@@ -567,6 +571,6 @@ def _report_member(finding: Finding, *, is_unlisted: bool) -> NodeReport:
         version=member.version,
         problems=problems,
     )
-    if finding.silence:
+    if finding.silence:  # it hasn't reported its rules
         return report
     return replace(report, wide_open=finding.verdict is Verdict.WIDE_OPEN, drift=finding.drift)

@@ -27,16 +27,17 @@ def list_suspects(
 
 def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> Suspect:
     """Describe a node by its login and every address that it may have, or a token by its address ranges."""
-    keys = {key for key, signed_name in record.names.items() if matches([name], signed_name)}
-    if name.endswith("*"):
-        ranges = [net for key, net in record.ranges.items() if key in keys]
+    signed_keys = {key for key, signed_name in record.names.items() if matches([name], signed_name)}
+    is_token = name.endswith("*")
+    if is_token:
+        ranges = [net for key, net in record.ranges.items() if key in signed_keys]
         return Suspect(name, ranges=ranges)
 
-    addresses = [address for address, key in record.keys.items() if key in keys]
+    addresses = [address for address, key in record.keys.items() if key in signed_keys]
     if name.lower() in inventory.addresses:
         addresses.append(inventory.addresses[name.lower()])
     if inventory.net:
-        # If a colleague has approved the node, our record lacks its address, so add the one that its name gives it.
+        # If a colleague has approved the node, our record lacks its address, so derive the default from its name.
         addresses.append(derive(inventory.net, name.encode(), 0))
 
     hosts = [str(address) for address in addresses]

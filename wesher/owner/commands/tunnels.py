@@ -80,8 +80,8 @@ class TunnelWatch:
     def await_recovery(self, turn: Collection[str], changed: Collection[str]) -> Losses:
         """Wait for the tunnels to come back after the nodes in `turn` were changed, and return what is still lost.
 
-        `changed` also has the nodes of earlier turns. If the change can't be to blame for any loss, the result becomes
-        the new baseline, and the user is warned of the nodes that have fallen asleep.
+        `changed` also has the nodes of earlier turns. If none of the losses can be due to the change, later turns are
+        compared with the tunnels that work now, and the nodes that have fallen asleep are added to `absent`.
         """
         if not self.baseline:
             return Losses()

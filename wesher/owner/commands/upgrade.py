@@ -54,6 +54,10 @@ class UpgradePlan(NamedTuple):
     need: str
     is_public: bool
 
+    @property
+    def is_skipped(self) -> bool:
+        return not self.need
+
 
 def upgrade(project: Project, paths: Sequence[str]) -> None:
     """Upgrade each node that has a login to the release in these files. Raises CommandError if any of them fails."""
@@ -71,7 +75,7 @@ def upgrade(project: Project, paths: Sequence[str]) -> None:
         plans = session.each("planning", lambda host: _plan(host, release))
         _Upgrade(session, release, plans).run()
 
-        skipped = [name for name, plan in plans.items() if not plan.need]
+        skipped = [name for name, plan in plans.items() if plan.is_skipped]
         if skipped:
             terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
         nodes, _ = session.try_each(read_running, session.working)
@@ -153,11 +157,11 @@ class _Upgrade:
 
     @property
     def hidden(self) -> list[str]:
-        return [name for name, plan in self.plans.items() if plan.need and not plan.is_public]
+        return [name for name, plan in self.plans.items() if not plan.is_skipped and not plan.is_public]
 
     @property
     def public(self) -> list[str]:
-        return [name for name, plan in self.plans.items() if plan.need and plan.is_public]
+        return [name for name, plan in self.plans.items() if not plan.is_skipped and plan.is_public]
 
     def run(self) -> None:
         """Upgrade the nodes behind NAT or a firewall, and then the public ones. One that has gone offline is set aside.
@@ -187,10 +191,12 @@ class _Upgrade:
         return list(dict.fromkeys(observers))
 
     def _upgrade_node(self, name: str, watch: TunnelWatch) -> None:
-        """Have a node try the release, and again if a node that has fallen asleep may have spoilt the trial. Raises
-        CommandError unless it keeps the release."""
+        """Have a node try the release. Raises CommandError unless it keeps the release.
+
+        A trial also fails if a peer happens to fall asleep during it, so in that case it is repeated.
+        """
         self.changed.append(name)
-        for retries_left in reversed(range(MAX_RETRIES + 1)):
+        for attempt in range(MAX_RETRIES + 1):
             absent_before = set(watch.absent)
             answer = self._try_release(name, watch)
             if answer.text == "done":
@@ -198,8 +204,8 @@ class _Upgrade:
                 return
 
             losses = watch.await_recovery([name], self.changed)
-            has_new_sleeper = watch.absent != absent_before
-            if retries_left and has_new_sleeper and not losses.may_be_due_to_change:
+            has_new_sleeper = watch.absent != absent_before  # the watch adds each node that falls asleep
+            if attempt < MAX_RETRIES and has_new_sleeper and not losses.may_be_due_to_change:
                 continue
 
             terminal.quote(name, answer.remarks)
@@ -207,8 +213,11 @@ class _Upgrade:
                 raise CommandError(f"the upgrade of {name} has failed, so {_STOPPED}")
 
     def _try_release(self, name: str, watch: TunnelWatch) -> Answer:
-        """Take a node through a trial, and return its last answer. The new release must let us log in afresh, and keep
-        up the tunnels of the nodes that depend on this one. Raises CommandError if it hasn't kept them up."""
+        """Have a node run the release on trial, and return its last answer, which is "done" if it keeps the release.
+
+        We only confirm the release if we can log in afresh. If the nodes that depend on this one lose tunnels, we undo
+        the upgrade and raise CommandError.
+        """
         host = self.session.hosts[name]
         version = self.release.version
         file = self.release.files[self.plans[name].need]
@@ -238,14 +247,14 @@ class _Upgrade:
 
         if losses.may_be_due_to_change:
             terminal.quote(name, answer.remarks)
-            self._report_cancellation(name, losses, watch)
+            self._raise_cancellation(name, losses, watch)
         return answer
 
     def _await_step(self, name: str, activity: str, step: str, stages: Collection[str] = ()) -> Answer:
         """Run `_await_stage` on a node, while showing the `activity`. Raises CommandError if the node fails."""
         return self.session.one(activity, lambda host: _await_stage(host, step, stages), name, _STOPPED)
 
-    def _report_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
+    def _raise_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
         """Raise CommandError with the `losses` during a node's trial, and whether going back has helped."""
         remaining = watch.await_recovery([name], self.changed)
         error = CommandError(f"this happened during the trial of {name}, so its upgrade was cancelled, and {_STOPPED}")
