@@ -48,20 +48,22 @@ class Browser:
 
     def read(self, selector: str) -> list[str]:
         """Return the text of each matching element that is visible."""
-        return [text for one in self._find(selector) if (text := self.ask(f"{one}/text", "GET"))]
+        texts = [self.ask(f"{element}/text", "GET") for element in self._find(selector)]
+        return [text for text in texts if text]
 
     def click(self, selector: str) -> None:
         self.ask(f"{self._find(selector)[0]}/click")
 
     def photograph(self, last: str) -> bytes:
         """Return a PNG of the page, down to just below the element `last`."""
-        page, end = (self.ask(f"{self._find(one)[0]}/rect", "GET") for one in ("html", last))
+        page = self.ask(f"{self._find('html')[0]}/rect", "GET")
+        end = self.ask(f"{self._find(last)[0]}/rect", "GET")
         clip = {"x": 0, "y": 0, "width": page["width"], "height": end["y"] + end["height"] + 17, "scale": 1}
         return b64decode(self._control("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)["data"])
 
     def _find(self, selector: str) -> list[str]:
-        found = self.ask("/elements", using="css selector", value=selector)
-        return [f"/element/{reference}" for one in found for reference in one.values()]
+        elements = self.ask("/elements", using="css selector", value=selector)
+        return [f"/element/{reference}" for element in elements for reference in element.values()]
 
     def _control(self, command: str, **parameters: object) -> Any:
         return self.ask("/goog/cdp/execute", cmd=command, params=parameters)

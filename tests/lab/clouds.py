@@ -97,7 +97,8 @@ class Cloud(Gateway):
 
     def move(self, node: Server, step: int = 1) -> None:
         """Give a server another public address. A `step` of -1 gives the previous one back."""
-        old, (network, _, last) = node.address, node.address.rpartition(".")
+        old = node.address
+        network, _, last = old.rpartition(".")
         self._give(node, f"{network}.{int(last) + step}")
         self.router.ip(f"address delete {old}/32 dev wan")
 
@@ -133,17 +134,22 @@ class Cloud(Gateway):
         publics = ", ".join(server.address for server in self._servers)
         inward = [] if self._hairpin else [f"iifname inside ip daddr {{ {publics} }} drop"]
         outward = []
+
         for (server, port), target in self._forwarded_ports.items():
-            public, own = server.address, self.local_address(target)
-            inward.append(f"ip daddr {public} udp dport {port} meta mark set 1 ip daddr set {own}")
-            outward.append(f"ip saddr {own} udp sport {port} ip saddr set {public}")
+            public = server.address
+            local = self.local_address(target)
+            inward.append(f"ip daddr {public} udp dport {port} meta mark set 1 ip daddr set {local}")
+            outward.append(f"ip saddr {local} udp sport {port} ip saddr set {public}")
+
         for server in self._servers:
-            public, own = server.address, self.local_address(server)
+            public = server.address
+            local = self.local_address(server)
             if tunnels := self._tunnels.get(server):
-                inward += [f"ip daddr {public} udp dport 51820 drop", f"ip daddr {tunnels} ip daddr set {own}"]
-                outward.append(f"ip saddr {own} udp sport 51820 ip saddr set {tunnels}")
-            inward.append(f"ip daddr {public} meta mark set 1 ip daddr set {own}")
-            outward.append(f"ip saddr {own} ip saddr set {public}")
+                inward += [f"ip daddr {public} udp dport 51820 drop", f"ip daddr {tunnels} ip daddr set {local}"]
+                outward.append(f"ip saddr {local} udp sport 51820 ip saddr set {tunnels}")
+            inward.append(f"ip daddr {public} meta mark set 1 ip daddr set {local}")
+            outward.append(f"ip saddr {local} ip saddr set {public}")
+
         self.router.nft(
             RULES.format(tcp_ports=", ".join(self._tcp_ports), inward="\n".join(inward), outward="\n".join(outward))
         )

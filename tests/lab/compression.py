@@ -29,11 +29,13 @@ def _encode(data: bytes) -> Iterator[int]:
     table: dict[int, int] = {}
     newest = _END
     prefix = -1
+
     for byte in data:
         key = prefix << 8 | byte
         if prefix < 0 or key in table:
             prefix = table.get(key, byte)
             continue
+
         yield prefix
         prefix = byte
         newest += 1
@@ -43,6 +45,7 @@ def _encode(data: bytes) -> Iterator[int]:
         yield _CLEAR
         table.clear()
         newest = _END
+
     if prefix >= 0:
         yield prefix
         if newest + 1 == _LAST_CODE:
@@ -54,7 +57,9 @@ def _pack(codes: Iterable[int]) -> bytes:
     """Turn codes into bits, lowest bit first. The last byte is padded with zeros."""
     out = bytearray()
     bits = bit_count = 0
-    width, newest = _FIRST_WIDTH, _END
+    width = _FIRST_WIDTH
+    newest = _END
+
     for code in codes:
         bits |= code << bit_count
         bit_count += width
@@ -62,9 +67,14 @@ def _pack(codes: Iterable[int]) -> bytes:
             out.append(bits & 0xFF)
             bits >>= 8
             bit_count -= 8
+
         newest += 1
         if code == _CLEAR:
-            width, newest = _FIRST_WIDTH, _END
+            width = _FIRST_WIDTH
+            newest = _END
         elif newest == 1 << width and width < _LAST_WIDTH:
             width += 1
-    return bytes(out) + bytes([bits] * (bit_count > 0))
+
+    if bit_count > 0:
+        out.append(bits)
+    return bytes(out)

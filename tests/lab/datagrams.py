@@ -31,7 +31,8 @@ def stream_datagrams(
 ) -> Iterator[Tally]:
     """Send to each of the target's `ports` during the block. The tally is complete after it. A pid of 0 stands
     for this machine, which is only for tests in the VM."""
-    tally, is_over = Tally(), threading.Event()
+    tally = Tally()
+    is_over = threading.Event()
     with ExitStack() as stack:
         sender = stack.enter_context(open_socket(source_pid))
         receivers = {port: stack.enter_context(open_socket(target_pid)) for port in ports}

@@ -110,10 +110,11 @@ def describe_processes(daemon: Daemon) -> str:
     for pid, argv in {daemon.pid: command_line(daemon.pid), **daemon.children()}.items():
         name, job = next(ROLES[Path(word).name] for word in argv if Path(word).name in ROLES)
         fields = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-        uid, permitted = int(fields["Uid"].split()[1]), int(fields["CapPrm"], 16)
+        uid = int(fields["Uid"].split()[1])
+        permitted = int(fields["CapPrm"], 16)
         held = [
-            f"CAP_{one.upper()}"
-            for one, bit in zip(prctl.ALL_CAP_NAMES, prctl.ALL_CAPS, strict=True)
+            f"CAP_{capability.upper()}"
+            for capability, bit in zip(prctl.ALL_CAP_NAMES, prctl.ALL_CAPS, strict=True)
             if permitted >> bit & 1
         ]
         is_filtered = fields["Seccomp"] == "2"
@@ -133,7 +134,8 @@ def open_shell(node: Node) -> int:
 def show_mesh(lab: Lab) -> bool:
     """Start the mesh and describe it. Return whether every ping was answered."""
     print("demo: three nodes, each with its own network, host name and hosts file, on one private bridge", flush=True)
-    first, daemons = lab.nodes[0], start_mesh(lab.nodes)
+    first = lab.nodes[0]
+    daemons = start_mesh(lab.nodes)
     wait(
         daemons,
         lambda: all(knows_the_others(node, lab.nodes) for node in lab.nodes),

@@ -90,7 +90,8 @@ class Homes:
     @contextmanager
     def connect(self) -> Iterator[tuple[socket.socket, socket.socket]]:
         """Yield the laptop's and the desk's end of a TCP connection through the tunnel."""
-        address, timeout = self.laptop.resolve(self.desk.name), bound(10)
+        address = self.laptop.resolve(self.desk.name)
+        timeout = bound(10)
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with ExitStack() as stack:
             with inside(self.desk.inside):

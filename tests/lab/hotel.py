@@ -73,7 +73,8 @@ def read_path(node: Node, other: Node) -> tuple[str, str]:
 
 def assert_transfer_arrives(sender: Node, receiver: Node, size: int) -> None:
     """Send `size` random bytes over TCP through the tunnel."""
-    address, data = managed_names(sender)[receiver.name], os.urandom(size)
+    address = managed_names(sender)[receiver.name]
+    data = os.urandom(size)
     with inside(receiver.inside):
         listener = socket.create_server((address, 0))
     with inside(sender.inside):

@@ -48,5 +48,6 @@ def remove_kernel_wireguard(node: Node) -> None:
     """Leave the choice of backend to wesher, on what it takes for a kernel without WireGuard."""
     node.backend = AUTO
     if has_kernel_wireguard():
-        link, backend = "def find_wireguard_family(): return None", "def predict_kernel_wireguard(): return False"
+        link = "def find_wireguard_family(): return None"
+        backend = "def predict_kernel_wireguard(): return False"
         patch_package(node, "wesher.launcher.wireguard", link=link, backend=backend)

@@ -74,7 +74,8 @@ class Gateway:
 
     def plug_in(self, node: Node, address: str, bits: int) -> None:
         """Connect a node. Its network's first address is that of the router."""
-        node.address, gateway = address, self.add_network(address, bits)
+        gateway = self.add_network(address, bits)
+        node.address = address
         self._lan.ip(f"link set dev {node.port} master {self.bridge}")
         node.inside.ip(
             "address flush dev eth0 scope global",

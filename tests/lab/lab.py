@@ -73,9 +73,9 @@ def default_hosts(name: str, number: int, nodes: int, host: str = PLAIN) -> byte
     operator's own lines and comments."""
     address = HOSTS[host].address
     underlay = [f"{address.format(n=other)}\tnode{other}-underlay" for other in range(1, max(nodes, number) + 1)]
-    own = ["# the operator's own lines", "192.0.2.10\tprinter.example.net printer  # second floor"]
+    custom = ["# the operator's own lines", "192.0.2.10\tprinter.example.net printer  # second floor"]
     return "\n".join(
-        ["127.0.0.1\tlocalhost", f"127.0.1.1\t{name}", "::1\tlocalhost ip6-localhost", *underlay, "", *own, ""]
+        ["127.0.0.1\tlocalhost", f"127.0.1.1\t{name}", "::1\tlocalhost ip6-localhost", *underlay, "", *custom, ""]
     ).encode()
 
 
@@ -221,6 +221,7 @@ class Node:
         self.daemons: list[Daemon] = []
         self._lan = lab.lan
         self.port = f"port{number}"
+
         self.inside = Namespaces(NODE, self.name)
         try:
             self.write_hosts(default_hosts(self.name, number, lab.size, lab.host) if hosts is None else hosts)

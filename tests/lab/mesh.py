@@ -87,8 +87,10 @@ def managed_names(node: Node, interface: str = INTERFACE) -> dict[str, str]:
     banner = f"# ! managed automatically by wesher interface {interface}"
     lines = [line for line in node.hosts().decode().splitlines() if line.endswith(banner) and not line.startswith("#")]
     names = {line.split()[1]: line.split()[0] for line in lines}
-    own = overlay_addresses(node, interface) if any(name.startswith(f"{node.name}.") for name in names) else ()
-    return {name: address for name, address in names.items() if address not in own}
+
+    has_own_names = any(name.startswith(f"{node.name}.") for name in names)
+    own_addresses = overlay_addresses(node, interface) if has_own_names else ()
+    return {name: address for name, address in names.items() if address not in own_addresses}
 
 
 def move(node: Node, to: str) -> None:
@@ -229,5 +231,5 @@ def has_only_a_bare_link(node: Node, interface: str = INTERFACE, *, but_held: Se
 
 def announced(node: Node) -> str:
     """Return the address that the node announces, or "hidden"."""
-    own = status(node)["node"]
-    return "hidden" if own["hidden"] else own["gossip_addr"].removesuffix(":7946")
+    node_status = status(node)["node"]
+    return "hidden" if node_status["hidden"] else node_status["gossip_addr"].removesuffix(":7946")

@@ -87,8 +87,9 @@ class Namespaces:
 
     def close(self) -> None:
         """Kill everything inside, and wait until it is gone. The kernel ends PID 1 after all other processes."""
-        for pid in direct_children(self._holder.pid) if self._holder.poll() is None else ():
-            os.kill(pid, signal.SIGKILL)
+        if self._holder.poll() is None:
+            for pid in direct_children(self._holder.pid):
+                os.kill(pid, signal.SIGKILL)
         for stream in (self._holder.stdin, self._holder.stdout, self._holder.stderr):
             if stream is not None:
                 stream.close()
@@ -127,9 +128,15 @@ def run_to_end(nsenter: list[str], timeout: float, env: Mapping[str, str] = ENV)
     After the timeout, kill the command, not nsenter. Otherwise the command would become an orphan of the host's init.
     The namespaces stay until their last zombie is reaped.
     """
-    pipe, null = subprocess.PIPE, subprocess.DEVNULL
     process = subprocess.Popen(
-        nsenter, stdin=null, stdout=pipe, stderr=pipe, text=True, env=env, cwd="/", start_new_session=True
+        nsenter,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        env=env,
+        cwd="/",
+        start_new_session=True,
     )
     with process:
         try:

@@ -78,8 +78,8 @@ class Keys:
         return self.encode_meta(self.gossip.public_key if certificate is None else certificate.proof)
 
     def encode_meta(self, proof: bytes | None) -> bytes:
-        own = self.address, self.public_key, MetaFormat.V03, AddressClaim(0, TODAY)
-        return metadata.encode(NodeMeta(*own, certificate=proof))
+        meta = NodeMeta(self.address, self.public_key, MetaFormat.V03, AddressClaim(0, TODAY), certificate=proof)
+        return metadata.encode(meta)
 
     def alive(self, incarnation: int = 1, at: Endpoint | None = None) -> Alive:
         return Alive(incarnation, self.name, (at or self.at).ip.packed, PORT, self.meta, VSN)
@@ -116,8 +116,14 @@ class GossipNode:
 
     def __init__(self, keys: Keys, ownership: Ownership, now: float) -> None:
         rng = Random(keys.name)
-        self.keys, self.at, self.ownership = keys, keys.at, ownership
+        self.keys = keys
+        self.at = keys.at
+        self.ownership = ownership
         self.events: list[Event] = []
+
+        def draw_nonce() -> bytes:
+            return rng.randbytes(12)
+
         self.node = Node(
             SwimConfig.lan(),
             RING,
@@ -127,12 +133,12 @@ class GossipNode:
             now=now,
             seconds_since_2020=TODAY,
             rng=rng,
-            nonce=lambda: rng.randbytes(12),
+            nonce=draw_nonce,
             is_admitted=ownership.is_admitted,
             is_hidden=metadata.is_hidden,
             is_same_node=metadata.is_same_node,
             is_transient=metadata.is_transient,
-            door=Door(ownership, keys.gossip, lambda: rng.randbytes(12)) if ownership.has_owner else None,
+            door=Door(ownership, keys.gossip, draw_nonce) if ownership.has_owner else None,
         )
 
     @property
@@ -243,26 +249,32 @@ class Network:
                 self.sent.append(Sent(machine, to, RING.decrypt(data, b""), is_datagram=True))
                 if to in self.machines:
                     self.machines[to].node.receive_datagram(data, machine.at, self.now, to.ip)
+
             case Connect(stream, to):
                 self._dialled[machine, stream] = to
                 if to in self.machines:
-                    near, far = (machine, stream), (self.machines[to], next(self._accepted))
-                    self._far_ends |= {near: far, far: near}
-                    far[0].node.receive_stream(StreamAccepted(far[1], machine.at.ip, far[0].at.ip), self.now)
+                    other = self.machines[to]
+                    far_stream = next(self._accepted)
+                    self._far_ends[machine, stream] = other, far_stream
+                    self._far_ends[other, far_stream] = machine, stream
+                    other.node.receive_stream(StreamAccepted(far_stream, machine.at.ip, other.at.ip), self.now)
                 machine.node.receive_stream(StreamConnected(stream), self.now)
+
             case SendStream(stream, data):
                 self._carry(machine, stream, data)
+
             case CloseStream(stream) if (machine, stream) in self._far_ends:
-                other, theirs = self._far_ends.pop((machine, stream))
-                other.node.receive_stream(StreamEnded(theirs, ""), self.now)
+                other, far_stream = self._far_ends.pop((machine, stream))
+                other.node.receive_stream(StreamEnded(far_stream, ""), self.now)
 
     def _carry(self, machine: GossipNode, stream: int, data: bytes) -> None:
-        plain, to = StreamReader(RING).decrypt(data), self._dialled.get((machine, stream))
+        plain = StreamReader(RING).decrypt(data)
+        to = self._dialled.get((machine, stream))
         assert plain is not None
         self.sent.append(Sent(machine, to, plain))
         if (machine, stream) in self._far_ends:
-            other, theirs = self._far_ends[machine, stream]
-            other.node.receive_stream(StreamData(theirs, data), self.now)
+            other, far_stream = self._far_ends[machine, stream]
+            other.node.receive_stream(StreamData(far_stream, data), self.now)
         elif to is None:
             self._answers[stream] = plain
         elif answer := self.outsider(plain):

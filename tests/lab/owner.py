@@ -57,11 +57,14 @@ class Owner:
         """Return `peer` with the certificate that the helper expects, signed directly or by a `token` for `prefix`.
         Its `addresses` are the whole net by default."""
         gossip_key = peer.public_key[::-1]  # any key will do for the helper
-        own = (token or self).approve(peer.name, peer.public_key, gossip_key, str(peer.overlay_addr))
-        addresses, grant = addresses or self.net, (b"", b"", 0, 0)
+        signer = token or self
+        approval = signer.approve(peer.name, peer.public_key, gossip_key, str(peer.overlay_addr))
+
+        addresses = addresses or self.net
+        grant = b"", b"", 0, 0
         if token is not None:
             grant = token.public_key, self.grant(token, prefix, addresses).signature, len(prefix), addresses.prefixlen
-        return replace(peer, certificate=PROOF.pack(gossip_key, own.signature, *grant, 0))
+        return replace(peer, certificate=PROOF.pack(gossip_key, approval.signature, *grant, 0))
 
     def revoke(self, public_key: bytes) -> SignedStatement:
         """Return the revocation of a public key."""

@@ -48,12 +48,15 @@ def make_environment(directory: Path, entrances: Mapping[str, Sequence[str]]) ->
 def prepare_owner(tmp_path: Path, *nodes: Node, net: str = "10.0.0.0/8") -> list[str]:
     """Return the command that runs wesher-owner with the first node's key, and with logins on all."""
     path = f"PATH={Path(wesher_command()).parent}:/usr/sbin:/usr/bin"
-    command = [*make_environment(tmp_path, {one.name: one.inside.enter("env", path) for one in nodes}), *OWNER_COMMAND]
+    logins = {node.name: node.inside.enter("env", path) for node in nodes}
+    command = [*make_environment(tmp_path, logins), *OWNER_COMMAND]
+
     for suffix in ("", ".pub"):
         (tmp_path / f"key{suffix}").write_bytes(nodes[0].read(OWNER_KEY + suffix))
     (tmp_path / "key").chmod(0o600)
+
     head = f'overlay-net = "{net}"\nowners = ["{(tmp_path / "key.pub").read_text().strip()}"]\n'
-    (tmp_path / "mesh.toml").write_text(head + "".join(f'[{one.name}]\nssh = "{one.name}"\n' for one in nodes))
+    (tmp_path / "mesh.toml").write_text(head + "".join(f'[{node.name}]\nssh = "{node.name}"\n' for node in nodes))
     subprocess.run([*command, "trust", "--yes"], check=True)
     return command
 
@@ -76,8 +79,8 @@ def settle_owner_on(node: Node, net: str = "10.0.0.0/8", owners: str = "", unit:
 
 def read_keys(node: Node) -> str:
     """Return the KEY of `wesher-owner approve`."""
-    own = json.loads(node.wesher("status", "--json").stdout)["node"]
-    return f"{own['public_key']}{own['gossip_key']}"
+    node_status = json.loads(node.wesher("status", "--json").stdout)["node"]
+    return f"{node_status['public_key']}{node_status['gossip_key']}"
 
 
 def approve_by_keys(at: Node, *nodes: Node) -> None:

@@ -72,27 +72,43 @@ def sockets(pid: int) -> dict[str, str]:
     return kinds
 
 
+def _classify_file(target: str) -> str:
+    """Return the kind of a descriptor that is not a socket, given its link in /proc. Any other file is its own kind."""
+    if target.startswith("/memfd:std"):
+        return "output"
+    if target.startswith("pipe:"):
+        return "pipe"
+    if target == "anon_inode:inotify":
+        return "inotify"
+    if target == "anon_inode:[eventpoll]":
+        return "epoll"
+
+    path = re.sub(r"^/proc/\d+/", "/proc/self/", target)
+    if path.endswith(".removals"):
+        return "count of removals"
+    if path.startswith(SETTINGS_DIRECTORY):
+        return "settings file"
+    if path.endswith(".blocked"):
+        return "blocked addresses"
+    if path.endswith(".names"):
+        return "held names"
+    if path.endswith(".public"):
+        return "public file"
+    return path
+
+
 def descriptors(pid: int) -> Counter[str]:
     """Return the open descriptors of a process, counted by kind. A socket that is too new for the first look has no
     known kind."""
     kinds = sockets(pid)
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for fd in os.listdir(f"/proc/{pid}/fd"):
         target = os.readlink(f"/proc/{pid}/fd/{fd}")
         if match := re.fullmatch(r"socket:\[(\d+)\]", target):
-            found[kinds.get(match[1], "socket of no known kind")] += 1
-        elif target.startswith(("/memfd:std", "pipe:")):
-            found["output" if target.startswith("/memfd") else "pipe"] += 1
+            counts[kinds.get(match[1], "socket of no known kind")] += 1
         else:
-            target = re.sub(r"^/proc/\d+/", "/proc/self/", target)
-            target = "count of removals" if target.endswith(".removals") else target
-            target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
-            target = "blocked addresses" if target.endswith(".blocked") else target
-            target = "held names" if target.endswith(".names") else target
-            target = "public file" if target.endswith(".public") else target
-            target = "inotify" if target == "anon_inode:inotify" else target
-            found["epoll" if target == "anon_inode:[eventpoll]" else target] += 1
-    return found
+            counts[_classify_file(target)] += 1
+    return counts
 
 
 def all_of(running: Running) -> dict[str, int]:

@@ -37,9 +37,13 @@ def transfer_both_ways(one: socket.socket, other: socket.socket) -> None:
 def assert_relayed_whole(homes: Homes, ends: tuple[socket.socket, socket.socket]) -> None:
     """Use the connection, and check that the relay carries it, and that nobody fragments it."""
     nodes = homes.relay, homes.laptop, homes.desk
-    relayed, fragments = count_arrived(homes.relay, 1420), sum(map(count_fragments, nodes))
+    relayed_before = count_arrived(homes.relay, 1420)
+    fragments_before = sum(map(count_fragments, nodes))
+
     transfer_both_ways(*ends)
-    relayed, fragments = count_arrived(homes.relay, 1420) - relayed, sum(map(count_fragments, nodes)) - fragments
+
+    relayed = count_arrived(homes.relay, 1420) - relayed_before
+    fragments = sum(map(count_fragments, nodes)) - fragments_before
     assert relayed > 2 * TRANSFER_BYTES / 1420, f"only {relayed} packets were relayed"
     assert fragments < GOSSIP_FRAGMENTS, f"{fragments} fragments were made"
 

@@ -62,17 +62,20 @@ class Resolver:
             self.socket.close()
 
     def _answer(self, query: bytes) -> bytes:
-        labels, at = [], _HEADER.size
+        labels = []
+        at = _HEADER.size
         while length := query[at]:
             labels.append(query[at + 1 : at + 1 + length].decode())
             at += 1 + length
         question = query[_HEADER.size : at + 5]
+
         address = self.records.get(".".join(labels).lower())
         answers = []
         kind = int.from_bytes(question[-4:-2])
         if address and kind == _ADDRESS_TYPES[ip_address(address).version]:
             packed = ip_address(address).packed
             answers.append(_RECORD.pack(_NAME_IN_QUESTION, kind, 1, 0, len(packed)) + packed)
+
         flags = _RESPONSE if address else _RESPONSE | _NXDOMAIN
         header = _HEADER.pack(_HEADER.unpack_from(query)[0], flags, 1, len(answers), 0, 0)
         return b"".join((header, question, *answers))

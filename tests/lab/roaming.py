@@ -39,7 +39,8 @@ def check_flapping_route_keeps_session(homes: Homes) -> None:
             time.sleep(1.5)
         return read_incarnation() != incarnation
 
-    incarnation, handshake = read_incarnation(), latest_handshake(laptop, public_key(homes.desk))
+    incarnation = read_incarnation()
+    handshake = latest_handshake(laptop, public_key(homes.desk))
     until(flap, 10, "the laptop has noticed the route's return", 1.5)
     keep_pinging(pinging, 3)
     latest = latest_handshake(laptop, public_key(homes.desk))

@@ -109,7 +109,8 @@ class Router(Gateway):
             self.add(node)
 
     def _connect_to_carrier(self, lab: Lab) -> Router:
-        carrier, address = Router(lab, (), Kind.MOVED), "100.64.0.2"
+        carrier = Router(lab, (), Kind.MOVED)
+        address = "100.64.0.2"
         lab.lan.ip(f"link set dev wan{self.number} master {carrier.bridge}")
         self.router.ip(
             f"address add {address}/24 dev wan", f"route replace default via {carrier.add_network(address, 24)}"

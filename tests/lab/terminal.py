@@ -26,9 +26,13 @@ class Session(NamedTuple):
 
 
 def run_on_terminal(command: Sequence[str], answers: Mapping[str, str], silence_s: float = 30) -> Session:
-    """`answers` has a line to type for each pattern of a prompt. Fail if the command falls silent for too long."""
+    """Run a command on a terminal, and answer its prompts. `answers` has a line to type for each pattern of a prompt.
+    Fail if the command falls silent for too long."""
     terminal, other = pty.openpty()
-    screen, asked, start = "", [], 0
+    screen = ""
+    asked = []
+    start = 0
+
     start_session = "env", "--default-signal=INT", "setsid", "--ctty"  # a background job would ignore Ctrl-C
     with subprocess.Popen([*start_session, *command], stdin=other, stdout=other, stderr=other) as process:
         os.close(other)
@@ -37,6 +41,7 @@ def run_on_terminal(command: Sequence[str], answers: Mapping[str, str], silence_
                 while True:
                     assert select.select([terminal], [], [], bound(silence_s))[0], f"no progress after:\n{screen}"
                     screen += os.read(terminal, 1 << 16).decode("latin-1").replace("\r\n", "\n")
+
                     for prompt, answer in answers.items():
                         if found := re.search(f"(?:{prompt})$", screen[start:]):
                             asked.append(found[0])
@@ -46,5 +51,6 @@ def run_on_terminal(command: Sequence[str], answers: Mapping[str, str], silence_
         finally:
             os.close(terminal)
             process.kill()
+
     print(screen)
     return Session(process.returncode, screen, asked)

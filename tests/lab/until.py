@@ -42,13 +42,16 @@ def until(condition: Callable[[], object], within: float, what: str, interval: f
     limit = bound(within)
     if "WESHER_INSIDE_GUEST" in os.environ:
         interval = max(interval, GUEST_INTERVAL)
+
     while True:
         try:
             value = condition()
         except NOT_YET as error:
-            value, done = error, False
+            value = error
+            done = False
         else:
             done = bool(value)
+
         seconds = time.monotonic() - start
         if done:
             print(f"{what}: {seconds:.2f} s (bound {limit:g} s)", flush=True)
