@@ -24,9 +24,12 @@ def why(node: Node, *names: str) -> Answer:
     """Run `wesher why`. The exit status must agree with the output."""
     done = node.wesher("why", *names, "--json", check=False)
     answer = json.loads(done.stdout)
-    broken = [(one["step"], one["text"]) for one in answer["steps"] if one["state"] == "broken"] or [("", "")]
+    broken = [(step["step"], step["text"]) for step in answer["steps"] if step["state"] == "broken"]
     assert done.returncode == (4 if answer["fix"] else 0)
-    return Answer(*broken[0], answer["fix"] or "", {one["step"]: one["state"] for one in answer["steps"]})
+
+    link, text = broken[0] if broken else ("", "")
+    links = {step["step"]: step["state"] for step in answer["steps"]}
+    return Answer(link, text, answer["fix"] or "", links)
 
 
 def assert_good(node: Node, other: Node) -> None:

@@ -31,14 +31,14 @@ async def main() -> None:
         return clock.seconds_since_2020() + plan.get("clock_ahead_s", 0)
 
     transport.seconds_since_2020 = seconds_since_2020
-    own = ip_address(plan["address"])
+    address = ip_address(plan["address"])
     target = Endpoint(ip_address(plan["join"]), 7946)
     for number, member in enumerate(plan["members"]):
         port = 17000 + number
         node = Node(
             SwimConfig.lan(),
             Keyring([bytes.fromhex(plan["key"])]),
-            Identity(member["name"], own.packed, port),
+            Identity(member["name"], address.packed, port),
             meta=bytes.fromhex(member["meta"]),
             incarnation=seconds_since_2020(),
             now=monotonic(),
@@ -46,7 +46,7 @@ async def main() -> None:
             rng=Random(secrets.randbits(64)),
             nonce=lambda: secrets.token_bytes(12),
         )
-        gossip = GossipTransport(node, *bind(own, port), on_event=lambda _: None)
+        gossip = GossipTransport(node, *bind(address, port), on_event=lambda _: None)
         node.join([target], monotonic())
         await gossip.start()
     await asyncio.Event().wait()

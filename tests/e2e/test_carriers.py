@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.lab import Backbone, Daemon, Lab, Pinging, Router, connect_ipv6, make_public, until
+from tests.lab import Backbone, Daemon, Lab, Node, Pinging, Router, connect_ipv6, make_public, until
 from tests.lab.faults import expect
 from tests.lab.firewall_rules import UNREADABLE, dropping, rules
 from tests.lab.hotel import (
@@ -196,6 +196,10 @@ def test_a_strangers_connections_displace_only_each_other(lab: Lab, begin: Begin
         until(lambda: count_descriptors() - before <= 4, 20, "their time is up")
 
 
+def have_no_findings(*nodes: Node) -> bool:
+    return all(findings(node) == [] for node in nodes)
+
+
 @pytest.mark.cures("OVER_TCP", "ONLY_TCP_ARRIVES", "NEEDLESSLY_OVER_TCP")
 def test_a_relays_closed_udp_ports_are_reported_although_tcp_hides_them(lab: Lab) -> None:
     server, other, laptop = lab.nodes
@@ -217,5 +221,5 @@ def test_a_relays_closed_udp_ports_are_reported_although_tcp_hides_them(lab: Lab
     assert why(laptop, server.name).link == "gossip"
 
     rules(server, "")
-    until(lambda: all(findings(node) == [] for node in (server, other, laptop)), 60, "nothing is wrong")
+    until(lambda: have_no_findings(server, other, laptop), 60, "nothing is wrong")
     assert read_path(laptop, server) == OVER_UDP

@@ -116,22 +116,32 @@ def test_a_user_without_access_to_the_control_socket_learns_how_to_get_it(lab: L
     assert node.run(*member, wesher_command(), "key", "show").stdout == f"{CLUSTER_KEY_TEXT}\n"
 
 
+def check_simultaneous_rotations(lab: Lab) -> None:
+    """Rotate the key twice on the first node and once on the second. All nodes must end up with the same key."""
+    first, second, _ = lab.nodes
+    commands = [node.start("key", "rotate") for node in (first, first, second)]
+    for command in commands:
+        command.wait(60)
+
+    last_lines = {command.stdout_text().splitlines()[-1] for command in commands if command.wait(1) == 0}
+    assert last_lines == {"done: the old key stays valid for 3d"}
+    refusals = [command.stderr_text() for command in commands if command.wait(1) != 0]
+    assert all("another rotation has replaced key" in text for text in refusals)
+    assert len({node.wesher("key", "show").stdout for node in lab.nodes}) == 1
+
+
+def check_simultaneous_leaves(node: Node) -> None:
+    """Leave twice. At least one command must succeed, and the other may only miss the daemon."""
+    commands = [node.start("leave") for _ in range(2)]
+    assert 0 in [command.wait(30) for command in commands]
+    for command in commands:
+        if command.wait(1) != 0:
+            assert any(why in command.stderr_text() for why in ("no daemon is listening on", "without answering"))
+
+
 def test_a_command_that_is_given_twice_at_once_gets_two_answers(lab: Lab) -> None:
     """Two simultaneous key rotations make one new key. After two simultaneous leaves, each command reports success or a
     missing daemon."""
     start_mesh(lab.nodes)
-    first, second, _ = lab.nodes
-    rotating = [node.start("key", "rotate") for node in (first, first, second)]
-    for each in rotating:
-        each.wait(60)
-    told = {each.stdout_text().splitlines()[-1] for each in rotating if each.wait(1) == 0}
-    assert told == {"done: the old key stays valid for 3d"}
-    refused = [each.stderr_text() for each in rotating if each.wait(1) != 0]
-    assert all("another rotation has replaced key" in text for text in refused)
-    assert len({node.wesher("key", "show").stdout for node in lab.nodes}) == 1
-
-    leaving = [first.start("leave") for _ in range(2)]
-    assert 0 in [each.wait(30) for each in leaving]
-    for each in leaving:
-        if each.wait(1) != 0:
-            assert any(why in each.stderr_text() for why in ("no daemon is listening on", "without answering"))
+    check_simultaneous_rotations(lab)
+    check_simultaneous_leaves(lab.nodes[0])

@@ -51,6 +51,7 @@ def test_each_change_of_the_mesh_is_an_event(make_lab: Callable[[int], Lab]) -> 
     daemon = start(third, "--join", first.address)
     await_event(watching, "returned", third.name)
     await_mesh(nodes)
+
     second.wesher("key", "rotate")
     await_event(watching, "key")
     second.wesher("leave")
@@ -64,9 +65,13 @@ def test_each_change_of_the_mesh_is_an_event(make_lab: Callable[[int], Lab]) -> 
     seen = [line.split()[2:4] for line in lines if line.split()[2] in (second.name, third.name)]
     assert seen == [
         [second.name, "joined"],
-        *([third.name, kind] for kind in ("joined", "failed", "returned")),
-        *([second.name, kind] for kind in ("left", "forgotten")),
-        *([third.name, kind] for kind in ("failed", "forgotten")),
+        [third.name, "joined"],
+        [third.name, "failed"],
+        [third.name, "returned"],
+        [second.name, "left"],
+        [second.name, "forgotten"],
+        [third.name, "failed"],
+        [third.name, "forgotten"],
     ]
     for key in (CLUSTER_KEY_TEXT, first.wesher("key", "show").stdout.strip()):
         assert key not in watching.stdout_text()

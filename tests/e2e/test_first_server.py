@@ -24,13 +24,19 @@ def test_a_neighbour_does_not_take_the_public_address_from_the_first_server(
     first, neighbour, home = lab.nodes
     cloud = Cloud(lab, [first, neighbour], hairpin=False)
     Router(lab, [home])
+
     begin(first)
     until(lambda: status(first), 10, "up")
     begin(home, "--join", first.address)
     until(lambda: states(first) == {home.name: "alive"}, 20, "the machine at home has joined")
+
+    def has_neighbour_joined() -> bool:
+        return bool(status(neighbour)["node"]["gossip_addr"]) and states(neighbour)[first.name] == "alive"
+
     begin(neighbour, "--join", cloud.local_address(first))
-    until(lambda: status(neighbour)["node"]["gossip_addr"] and states(neighbour)[first.name] == "alive", 20, "joined")
+    until(has_neighbour_joined, 20, "joined")
     until(lambda: neighbour.ping(first.name), 20, "the neighbour pings the first server")
+
     contacts = [contact["addr"] for contact in ask(first, InvitationData)["contacts"]]
     assert contacts[:2] == [first.address, cloud.local_address(first)]
     until(lambda: home.ping(first.name), 20, "the machine at home pings it too")

@@ -49,32 +49,34 @@ def test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear(lab:
     """Gateways fail in each way, and at last the member is killed."""
     first, second, member = lab.nodes[:3]
     office = Office(lab, [first, second])
+    reaches_network = partial(member.ping, office.host)
     member.run("ip", "route", "add", "default", "dev", "eth0")
+
     both = "--routes", office.route, "--accept-routes", office.net
     start(first, *both)
     until(lambda: status(first), 10, "the first gateway is up")
     other = start(second, "--join", first.address, *both)
     until(lambda: first.name in managed_names(second), 10, "the second gateway is in the mesh")
     running = start(member, "--join", first.address, "--accept-routes", office.net)
-    until(lambda: member.ping(office.host), 10, "the member reaches the network")
+    until(reaches_network, 10, "the member reaches the network")
     member.inside.nft(COUNT_IN_CLEAR.format(net=office.net))
     assert "dev office" in first.run("ip", "route", "get", office.host).stdout  # the local network wins
 
     office.unplug(first)
     until(lambda: find_gateway(member, office) == second.name, 6, "a gateway without its network is replaced")
-    until(lambda: member.ping(office.host), 2, "the member reaches the network through the other one")
+    until(reaches_network, 2, "the member reaches the network through the other one")
     assert find_gateway(first, office) is None  # else its own question would be answered there
 
     office.unplug(second)
     until(lambda: f"health check to {office.host} failed" in other.stderr_text(), 6, "the second gateway is silent too")
     office.plug_in(first)
     office.plug_in(second)
-    until(lambda: member.ping(office.host), 2, "a silent gateway is used if there is no other")
+    until(reaches_network, 2, "a silent gateway is used if there is no other")
 
     (used,) = [node for node in (first, second) if node.name == find_gateway(member, office)]
     await_direct_paths([first, second, member])
     used.link_down()
-    until(lambda: member.ping(office.host), 6, "a gateway without power is replaced")
+    until(reaches_network, 6, "a gateway without power is replaced")
 
     running.kill()
     member.run("ip", "link", "del", "wgoverlay", check=False)  # the kernel's link outlives its node
@@ -120,24 +122,31 @@ def test_restarts_lose_no_packet_for_a_network_and_change_no_gateway(lab: Lab) -
     check_restarts(lab, start_split)
 
 
+def has_newer_incarnation(node: Node, member: Node, before: int) -> bool:
+    """Return whether `node` knows a later incarnation of `member` than `before`."""
+    return get_incarnation(node, member) > before
+
+
 def check_restarts(lab: Lab, begin: Callable[..., Split]) -> None:
     """Restart the agent of the gateway, that of another one, that of the member, and then the member's helper. The
     member knows the other gateway for longer, so only the use speaks for the first one."""
     other, gateway, member = lab.nodes[:3]
     office = Office(lab, [other, gateway])
+    reaches_network = partial(member.ping, office.host)
     join = "--join", other.address
+
     unused = begin(other)
     until(lambda: status(other), 10, "the first member is up")
     accepting = begin(member, *join, "--accept-routes", office.net)
     until(lambda: other.name in managed_names(member), 10, "the member is in the mesh")
     used = begin(gateway, *join, "--routes", office.route)
-    until(lambda: member.ping(office.host), 10, "the member reaches the network")
+    until(reaches_network, 10, "the member reaches the network")
     pings = Pinging(member.start_program, office.host, every=0.05)
 
     for split in (used, unused):
         before = get_incarnation(member, split.node)
         restart_agent(split, *join, "--routes", office.route)
-        until(lambda s=split, b=before: get_incarnation(member, s.node) > b, 10, f"{split.node.name} is back")
+        until(partial(has_newer_incarnation, member, split.node, before), 10, f"{split.node.name} is back")
     restart_agent(accepting, *join)
     until(lambda: len(status(member)["peers"]) == 2, 10, "the new agent of the member is in the mesh")
 
@@ -148,4 +157,4 @@ def check_restarts(lab: Lab, begin: Callable[..., Split]) -> None:
     assert accepting.wait(10) == 0
     assert "unreachable" not in member.run("ip", "route", "show", office.net).stdout
     begin(member, *join, "--accept-routes", office.net)
-    until(lambda: member.ping(office.host), 10, "the member reaches the network after a restart of its helper")
+    until(reaches_network, 10, "the member reaches the network after a restart of its helper")

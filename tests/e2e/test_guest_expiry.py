@@ -44,9 +44,18 @@ def probe_both_ways(client: socket.socket, server: socket.socket, address: str) 
     return has_arrived, receive_source(client) is not None
 
 
+def assert_only_first_guest_has_expired(hub: Node) -> None:
+    """Check both the facts that an owner gets, and the output of `wesher status`."""
+    assert [guest.is_expired for guest in ask(hub, GetFacts()).guests] == [True, False]
+    guests = json.loads(hub.wesher("status", "--json").stdout)["guests"]
+    assert [guest["expired"] for guest in guests] == [True, False]
+
+
 @pytest.mark.cures("GUEST_EXPIRED")
 def test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_extended(served: Scene) -> None:
-    hub, database, anna = served.hub, served.database, served.anna
+    hub = served.hub
+    database = served.database
+    anna = served.anna
     target = overlay_address(database)
     tell(hub, serve_anna_until(time.time() + 3600))
     served.connect(anna, 2)
@@ -56,7 +65,8 @@ def test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_ex
     with ExitStack() as stack:
         flows = []
         for node in (database, hub):
-            client, server = (stack.enter_context(open_socket(end.inside.pid)) for end in (anna, node))
+            client = stack.enter_context(open_socket(anna.inside.pid))
+            server = stack.enter_context(open_socket(node.inside.pid))
             server.bind((overlay_address(node), 0))
             flows.append((client, server, overlay_address(node)))
 
@@ -70,8 +80,7 @@ def test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_ex
 
     assert look_up(anna, f"{database.name}.mesh") is None
     assert send(served.bob, database, target) == str(BOB.address)
-    assert [guest.is_expired for guest in ask(hub, GetFacts()).guests] == [True, False]
-    assert [guest["expired"] for guest in json.loads(hub.wesher("status", "--json").stdout)["guests"]] == [True, False]
+    assert_only_first_guest_has_expired(hub)
     assert "expired" in hub.wesher("guest", "list").stdout
     steps = hub.wesher("why", "anna", check=False).stdout  # after 20 s, it rightly misses the watcher too
     assert expect_cause(Fault.GUEST_EXPIRED, name="anna").is_in(steps)

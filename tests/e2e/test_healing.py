@@ -9,6 +9,7 @@ import json
 import re
 import signal
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -214,14 +215,20 @@ def test_all_members_find_a_running_node_whose_address_changes(layout: Layout, m
     """No process is started again. All nodes keep their keys, and the tunnels stay all the time."""
     nodes = make_lab(4).nodes
     join_up(layout.start, nodes)
-    moved, others = nodes[3], nodes[:3]
+    moved = nodes[3]
+    others = nodes[:3]
     keys = [public_key(node) for node in nodes]
-    shaken = [handshake(node, moved) for node in others]
+    handshakes = [handshake(node, moved) for node in others]
+
+    def has_followed(node: Node) -> bool:
+        return gossip_address(node, moved.name) == "192.168.77.44:7946"
+
     move(moved, "192.168.77.44")
     until(lambda: moved.ping(others[0].name), 5, "it reaches others, who have said nothing to it yet")
     for node in others:
-        until(lambda n=node: gossip_address(n, moved.name) == "192.168.77.44:7946", 10, f"{node.name} follows it")
-    assert shaken == [handshake(node, moved) for node in others]
+        until(partial(has_followed, node), 10, f"{node.name} follows it")
+
+    assert handshakes == [handshake(node, moved) for node in others]
     await_mesh(nodes)
     assert keys == [public_key(node) for node in nodes]
     assert status(moved)["problems"] == []

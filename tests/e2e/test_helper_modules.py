@@ -43,6 +43,12 @@ def count_lines(paths: set[str]) -> int:
     return int(subprocess.check_output([find_python(), "-Ic", script, *paths]))
 
 
+def parse_modules(log: str) -> dict[str, str]:
+    """Return the path of each module that the helper has printed, by name."""
+    lines = [line.split(" ") for line in log.splitlines() if line.startswith("module ")]
+    return {name: path for _, name, path in lines if name != "_distutils_hack"}  # from a venv's setuptools
+
+
 @pytest.mark.smoke
 def test_the_running_helper_has_few_modules_and_none_that_starts_programs(
     make_lab: Callable[[int], Lab], layout: Layout
@@ -56,8 +62,7 @@ def test_the_running_helper_has_few_modules_and_none_that_starts_programs(
     os.kill(running.pid, signal.SIGUSR1)
     until(lambda: "that is all" in running.stderr_text(), 10, "the helper has printed its modules")
 
-    lines = [line.split(" ") for line in running.stderr_text().splitlines() if line.startswith("module ")]
-    modules = {name: path for _, name, path in lines if name != "_distutils_hack"}  # from a venv's setuptools
+    modules = parse_modules(running.stderr_text())
     assert {"privhelper.server", "privhelper.netlink", "socket"} <= modules.keys()  # the list is complete
     assert set() == {name for name in modules if name.partition(".")[0] in {*NEVER, "wesher"}}
     assert len(modules.keys() - {"prctl", "_prctl"}) <= MOST_MODULES

@@ -57,13 +57,18 @@ def everybody_uses_it(node: Node) -> bool:
     return has_all and not found["in_use"]["not_using"]
 
 
+def read_seconds_in_state(node: Node) -> dict[str, int]:
+    """Return for how long each peer has been in its current state, by name."""
+    return {peer["name"]: peer["since_s"] for peer in status(node)["peers"]}
+
+
 @pytest.mark.guards("T-45")
 @pytest.mark.smoke
 def test_all_members_use_a_new_key_and_none_is_lost(layout: Layout, make_lab: Callable[[int], Lab]) -> None:
     """All members keep both keys for the grace. No log has either key."""
     nodes = make_lab(3).nodes
     running = join_up(layout.start, nodes)
-    before = {node.name: {peer["name"]: peer["since_s"] for peer in status(node)["peers"]} for node in nodes}
+    before = {node.name: read_seconds_in_state(node) for node in nodes}
 
     done = nodes[1].wesher("key", "rotate")
 
@@ -72,18 +77,20 @@ def test_all_members_use_a_new_key_and_none_is_lost(layout: Layout, make_lab: Ca
     assert "[3/3] have the new key" in lines
     assert "[3/3] use the new key" in lines
     assert lines[-1] == "done: the old key stays valid for 3d"
+
     (new,) = {shown(node) for node in nodes}
     assert new != CLUSTER_KEY_TEXT
     for node in nodes:
         assert keys_of(node) == {new, CLUSTER_KEY_TEXT}
         until(lambda n=node: everybody_uses_it(n), 5, f"{node.name} knows that all use it")
-        since = {peer["name"]: peer["since_s"] for peer in status(node)["peers"]}
+        since = read_seconds_in_state(node)
         assert all(since[name] >= before[node.name][name] for name in since), "somebody was thought dead"
+
     await_mesh(nodes)
-    for one in running:
-        said = one.stderr_text()
-        assert new not in said
-        assert CLUSTER_KEY_TEXT not in said
+    for daemon in running:
+        log = daemon.stderr_text()
+        assert new not in log
+        assert CLUSTER_KEY_TEXT not in log
 
 
 def test_the_list_of_keys_counts_the_members_that_have_each_key(make_lab: Callable[[int], Lab]) -> None:
@@ -151,16 +158,45 @@ def test_another_node_can_continue_an_interrupted_key_rotation(make_lab: Callabl
     assert all(len(listed(node)["keys"]) == 2 for node in nodes)
 
 
+def read_rtts_ms(node: Node) -> dict[str, float | None]:
+    """Return the round-trip time to each peer, by name."""
+    return {peer["name"]: peer["rtt_ms"] for peer in status(node)["peers"]}
+
+
+def check_old_key_is_erased(node: Node, new_key: str) -> None:
+    """Wait until the state file has only the new key, and check that no file next to it has the old one."""
+    until(lambda: keys_of(node) == {new_key}, 5, "the state file has it no more")
+    grep = node.run("grep", "-rlF", "-e", CLUSTER_KEY_TEXT, "/var/lib/wesher", check=False)
+    assert (grep.returncode, grep.stdout) == (1, ""), "nor has another file"
+
+
+def await_tunnel(node: Node, other: Node) -> None:
+    """Wait until `node` lists `other` as alive, and pings it by name."""
+    until(lambda: states(node)[other.name] == "alive", 10, "they have each other")
+    until(lambda: pings_by_name(node, other), 5, "and their tunnels")
+
+
+def bring_back_with_new_key(node: Node, contact: Node, new_key: str) -> None:
+    """Start a node that has missed a rotation. Once it reports that the mesh has another key, give it that key."""
+    start(node, "--join", contact.address)
+    problem = expect(Fault.OTHER_KEY, names=contact.address)
+    until(lambda: status(node)["problems"][:1] == [problem], 15, "it reports the problem")
+
+    node.write("/run/new.key", new_key.encode())
+    node.wesher("key", "rotate", "--key-file", "/run/new.key")
+    until(lambda: states(node).get(contact.name) == "alive", 30, "it is back")
+
+
 def test_a_node_drops_the_old_key_when_its_grace_is_over(make_lab: Callable[[int], Lab]) -> None:
     """This is also true for a node that was killed meanwhile. The key of a missing node stays until an operator has
     forgotten the node. If it comes back then, it reports the problem and a solution, and the solution works."""
     first, second, away = nodes = make_lab(3).nodes
-    there = [first, second]
     running = start_mesh(nodes)
     # A node keeps the former key only for members that have answered its pings.
-    until(lambda: {peer["name"]: peer["rtt_ms"] for peer in status(first)["peers"]}[away.name], 10, "it has answered")
+    until(lambda: read_rtts_ms(first)[away.name], 10, "it has answered")
     running[2].kill()
     until(lambda: states(first)[away.name] == "failed", 30, "the third is known to have failed")
+
     assert first.wesher("key", "rotate", "--grace", "59", check=False).returncode == 1
     first.wesher("key", "rotate", "--grace", "60")
     new = shown(first)
@@ -170,21 +206,14 @@ def test_a_node_drops_the_old_key_when_its_grace_is_over(make_lab: Callable[[int
     first.wesher("forget", away.name)
     until(lambda: len(listed(first)["keys"]) == 1, 75, "the former key is dropped")
     until(lambda: len(listed(second)["keys"]) == 1, 75, "and by the one that was killed")
-    for node in there:
-        until(lambda n=node: keys_of(n) == {new}, 5, "the state file has it no more")
-        found = node.run("grep", "-rlF", "-e", CLUSTER_KEY_TEXT, "/var/lib/wesher", check=False)
-        assert (found.returncode, found.stdout) == (1, ""), "nor has another file"
-    for node, other in ((first, second), (second, first)):
-        until(lambda n=node, o=other: states(n)[o.name] == "alive", 10, "they have each other")
-        until(lambda n=node, o=other: pings_by_name(n, o), 5, "and their tunnels")
+
+    for node in (first, second):
+        check_old_key_is_erased(node, new)
+    await_tunnel(first, second)
+    await_tunnel(second, first)
     assert "was dropped" in running[1].stderr_text()
 
-    start(away, "--join", first.address)
-    problem = expect(Fault.OTHER_KEY, names=first.address)
-    until(lambda: status(away)["problems"][:1] == [problem], 15, "it reports the problem")
-    away.write("/run/new.key", new.encode())
-    away.wesher("key", "rotate", "--key-file", "/run/new.key")
-    until(lambda: states(away).get(first.name) == "alive", 30, "it is back")
+    bring_back_with_new_key(away, first, new)
     await_mesh(nodes)
     assert status(away)["problems"] == []
 

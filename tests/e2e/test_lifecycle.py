@@ -121,6 +121,11 @@ def test_the_helper_repairs_peers_within_half_a_minute_after_changes_by_other_pr
     until(lambda: node.ping(other.name), 5, "it pings the other again")
 
 
+def list_refused_peers(node: Node) -> list[tuple[str, str | None]]:
+    """Return the name of each member that the node refuses, and the reason why it is not a peer."""
+    return [(entry["name"], entry["peer_reason"]) for entry in status(node)["refused"]]
+
+
 @pytest.mark.guards("T-06")
 def test_a_new_local_network_withdraws_the_peers_whose_addresses_it_covers(pair: tuple[Node, Running, Node]) -> None:
     """Otherwise wesher's route would take an address of that network. `status` has the reason. The peer returns when
@@ -129,12 +134,15 @@ def test_a_new_local_network_withdraws_the_peers_whose_addresses_it_covers(pair:
     address = managed_names(node)[other.name]
     network = str(ip_interface(f"{address}/24").network)
 
+    def is_withdrawn() -> bool:
+        return not peer_keys(node) and not overlay_routes(node)
+
     node.run("ip", "route", "add", network, "dev", "eth0", "proto", "static")
 
-    until(lambda: not peer_keys(node) and not overlay_routes(node), 10, "the peer is withdrawn")
+    until(is_withdrawn, 10, "the peer is withdrawn")
     until(lambda: not managed_names(node), 1, "and its hosts line")
     reason = expect_cause(Fault.PEER_LOCAL_NETWORK)
-    until(lambda: [(r["name"], r["peer_reason"]) for r in status(node)["refused"]] == [(other.name, reason)], 5, "why")
+    until(lambda: list_refused_peers(node) == [(other.name, reason)], 5, "why")
     until(lambda: reason.is_in(running.stderr_text()), 1, "the log names the reason")
     assert states(node) == {other.name: "alive"}
 
@@ -442,6 +450,16 @@ def count(listener: Daemon, word: str) -> int:
     return [heard_word for _, heard_word in heard(listener)].count(word)
 
 
+def await_count(listener: Daemon, word: str, times: int, *, within: float, what: str) -> None:
+    """Wait until the service manager has received a line exactly this many times."""
+    until(lambda: count(listener, word) == times, within, what)
+
+
+def await_watchdog(listener: Daemon, *, more_than: int, within: float, what: str) -> None:
+    """Wait until the service manager has received WATCHDOG=1 more than this many times."""
+    until(lambda: count(listener, "WATCHDOG=1") > more_than, within, what)
+
+
 def silence(node: Node, listener: Daemon) -> float:
     """Return the seconds since the last WATCHDOG=1, by the node's clock."""
     now = float(node.read("/proc/uptime").split()[0])
@@ -459,7 +477,7 @@ def test_a_launched_node_reports_its_state_to_the_service_manager(manager: tuple
     until(lambda: count(listener, "READY=1"), 10, "it is ready")
     assert status(node)["node"]["name"] == node.name
     fed = count(listener, "WATCHDOG=1")
-    until(lambda: count(listener, "WATCHDOG=1") > fed, 10, "it feeds the watchdog once more")
+    await_watchdog(listener, more_than=fed, within=10, what="it feeds the watchdog once more")
 
     os.kill(daemon.agent_pid, signal.SIGSTOP)
     until(lambda: silence(node, listener) > 11, 17, "there is no WATCHDOG=1 while the agent is stopped")
@@ -467,7 +485,7 @@ def test_a_launched_node_reports_its_state_to_the_service_manager(manager: tuple
     until(lambda: silence(node, listener) < 5, 10, "it is fed again")
 
     daemon.signal(signal.SIGHUP)
-    until(lambda: count(listener, "READY=1") == 2, 5, "it is ready again after a reload")
+    await_count(listener, "READY=1", 2, within=5, what="it is ready again after a reload")
 
     daemon.signal(signal.SIGTERM)
     until(lambda: count(listener, "STOPPING=1"), 5, "it says that it stops")
@@ -482,19 +500,20 @@ def test_helper_and_agent_each_report_their_state_in_the_split_layout(manager: t
     service = {"NOTIFY_SOCKET": NOTIFY_SOCKET, "WATCHDOG_USEC": "2000000"}
     start_wireguard(node)
     helper = start_helper(node, env=service)
-    until(lambda: count(listener, "READY=1") == 1, 10, "the helper is ready")
-    until(lambda: count(listener, "WATCHDOG=1") > 2, 5, "it feeds its watchdog")
+    await_count(listener, "READY=1", 1, within=10, what="the helper is ready")
+    await_watchdog(listener, more_than=2, within=5, what="it feeds its watchdog")
     helper.signal(signal.SIGTERM)
-    until(lambda: count(listener, "STOPPING=1") == 1, 5, "the helper says that it stops")
+    await_count(listener, "STOPPING=1", 1, within=5, what="the helper says that it stops")
     assert helper.wait(5) == 0
 
     start_helper(node)
     agent = start_agent(node, env=service)
-    until(lambda: count(listener, "READY=1") == 2, 10, "the agent is ready")
+    await_count(listener, "READY=1", 2, within=10, what="the agent is ready")
     fed = count(listener, "WATCHDOG=1")
-    until(lambda: count(listener, "WATCHDOG=1") > fed + 2, 10, "it feeds its watchdog")
+    await_watchdog(listener, more_than=fed + 2, within=10, what="it feeds its watchdog")
+
     agent.signal(signal.SIGHUP)
     until(lambda: [count(listener, word) for word in ("RELOADING=1", "READY=1")] == [1, 3], 5, "it has reloaded")
     agent.signal(signal.SIGTERM)
-    until(lambda: count(listener, "STOPPING=1") == 2, 5, "the agent says that it stops")
+    await_count(listener, "STOPPING=1", 2, within=5, what="the agent says that it stops")
     assert agent.wait(5) == 0

@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -118,6 +119,20 @@ def test_a_neighbour_cannot_read_the_metrics_at_the_overlay_address(make_lab: Ca
     assert neighbour.run("curl", "--silent", page, check=False).returncode in (52, 56)  # the connection ends at once
 
 
+def check_queries_and_alerts(node: Node) -> None:
+    """Wait until the node's Prometheus has each series that the dashboard or an alert uses, and has evaluated the
+    alerts."""
+    until(lambda: len(read_rules(node)) == 6, 15, "Prometheus has read the alerts")
+    rules = read_rules(node)
+    queries = read_dashboard_queries()
+    series = re.findall(r"\b(?:up|wesher_\w+)(?:{[^}]*})?", " ".join([*queries, *(rule["query"] for rule in rules)]))
+    assert len(queries) == 20
+
+    wanted = json.dumps(sorted({*queries, *series}))
+    until(lambda: json.loads(node.run(sys.executable, "-c", QUERIES, wanted).stdout) == [], 20, "each finds its series")
+    until(lambda: {rule["health"] for rule in read_rules(node)} == {"ok"}, 5, "Prometheus has evaluated the alerts")
+
+
 @pytest.mark.root
 @needs_prometheus
 def test_each_query_of_the_dashboard_and_of_the_alerts_finds_its_series(make_lab: Callable[[int], Lab]) -> None:
@@ -128,26 +143,19 @@ def test_each_query_of_the_dashboard_and_of_the_alerts_finds_its_series(make_lab
     start(second, "--metrics", "overlay:17946", "--join", first.address, "--routes", "172.20.7.0/24=172.20.7.1")
     losing = start(lost, "--metrics", "overlay:17946", "--join", first.address)
     until(lambda: ask(first, "127.0.0.1:17946", "/targets")[1].count(":17946") == 3, 15, "the nodes are members")
+
     run_prometheus(first)
     let_in(stranger, {"garbage": b"\x99"}, first.address)  # it tries only once
     until(lambda: status(first)["mesh"]["alive"] == 4, 15, "the stranger is a member")
     until(lambda: list_targets(first) == {node.name: "up" for node in (first, second, lost)}, 20, "all are scraped")
+
     outside = f"http://{second.address}:17946/metrics"
     assert first.run("curl", "--silent", outside, check=False).returncode in (52, 56)  # the connection ends at once
     first.run("ping", "-c1", "-W5", second.name)
     losing.kill()
     first.run("bash", "-c", "echo plaintext >/dev/udp/127.0.0.1/7946")
 
-    until(lambda: len(read_rules(first)) == 6, 15, "Prometheus has read the alerts")
-    rules = read_rules(first)
-    queries = read_dashboard_queries()
-    series = re.findall(r"\b(?:up|wesher_\w+)(?:{[^}]*})?", " ".join([*queries, *(rule["query"] for rule in rules)]))
-    assert len(queries) == 20
-    wanted = json.dumps(sorted({*queries, *series}))
-    until(
-        lambda: json.loads(first.run(sys.executable, "-c", QUERIES, wanted).stdout) == [], 20, "each finds its series"
-    )
-    until(lambda: {rule["health"] for rule in read_rules(first)} == {"ok"}, 5, "Prometheus has evaluated the alerts")
+    check_queries_and_alerts(first)
 
 
 @pytest.mark.root
@@ -197,12 +205,13 @@ def read_dashboard_queries() -> set[str]:
 def test_the_panels_of_the_dashboard_fill_the_grid_without_gaps() -> None:
     """Grafana's grid has 24 columns."""
     panels = json.loads((GRAFANA / "dashboard.json").read_text())["panels"]
-    cells = [
-        (at["x"] + column, at["y"] + row)
-        for at in (panel["gridPos"] for panel in panels)
-        for column in range(at["w"])
-        for row in range(at["h"])
-    ]
+    cells = []
+    for panel in panels:
+        position = panel["gridPos"]
+        columns = range(position["x"], position["x"] + position["w"])
+        rows = range(position["y"], position["y"] + position["h"])
+        cells.extend(product(columns, rows))
+
     assert len(cells) == len(set(cells)) == 24 * (1 + max(row for _, row in cells))
     assert len({panel["id"] for panel in panels}) == len(panels)
 
@@ -216,6 +225,12 @@ SERIES: Final = {
 @needs_prometheus
 def test_a_broken_tunnel_raises_an_alert_and_an_idle_one_does_not(tmp_path: Path) -> None:
     """Neither of them has had a handshake for long. Only through the broken one, packets are sent."""
+    input_series = []
+    for name, values in SERIES.items():
+        for peer in ("broken", "idle"):
+            peer_values = values if isinstance(values, str) else values[peer]
+            input_series.append({"series": name % peer, "values": peer_values})
+
     labels = {"severity": "warning", "instance": "a", "peer": "broken"}
     summary = "a sends packets to broken, but gets no reply. On that node, run: wesher status --check"
     tests = {
@@ -223,11 +238,7 @@ def test_a_broken_tunnel_raises_an_alert_and_an_idle_one_does_not(tmp_path: Path
         "tests": [
             {
                 "interval": "1m",
-                "input_series": [
-                    {"series": name % peer, "values": values if isinstance(values, str) else values[peer]}
-                    for name, values in SERIES.items()
-                    for peer in ("broken", "idle")
-                ],
+                "input_series": input_series,
                 "alert_rule_test": [
                     {
                         "alertname": "WesherTunnelBroken",

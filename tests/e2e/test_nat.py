@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -42,6 +43,11 @@ def is_alive(node: Node, other: Node) -> bool:
     return states(node).get(other.name) == "alive"
 
 
+def are_probes_answered(node: Node) -> bool:
+    """Return whether the node has measured a round-trip time to each of its peers."""
+    return all(peer["rtt_ms"] for peer in status(node)["peers"])
+
+
 def test_a_translated_node_is_a_normal_member_with_the_address_that_the_user_gives(
     make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:
@@ -59,14 +65,15 @@ def test_a_translated_node_is_a_normal_member_with_the_address_that_the_user_giv
     assert running[0].wait(bound(15)) == 0
     running[0] = layout.start(translated, *options)
     await_mesh(nodes)
+
     for node in others:
         probed = [peer["rtt_ms"] for peer in status(node)["peers"] if peer["name"] == translated.name]
-        until(lambda n=node: is_alive(n, translated), 5, f"{node.name} has it")
+        until(partial(is_alive, node, translated), 5, f"{node.name} has it")
         assert probed
-    until(lambda: all(peer["rtt_ms"] for peer in status(translated)["peers"]), 20, "its own probes are answered")
+    until(partial(are_probes_answered, translated), 20, "its own probes are answered")
     for node in others:
-        until(lambda n=node: all(peer["rtt_ms"] for peer in status(n)["peers"]), 20, f"{node.name}'s probes are")
-    assert not any("does not answer" in each.stderr_text() for each in running)
+        until(partial(are_probes_answered, node), 20, f"{node.name}'s probes are")
+    assert not any("does not answer" in daemon.stderr_text() for daemon in running)
 
 
 def test_the_keepalive_announces_a_changed_translation_to_the_others(
@@ -87,6 +94,15 @@ def test_the_keepalive_announces_a_changed_translation_to_the_others(
     until(lambda: other.ping(translated.name), 5, "the tunnel works")
 
 
+def replace_agent(split: Split, node: Node, member: Node) -> None:
+    """Stop the node's agent and start another. Wait until it has found `member`, and has no problems."""
+    split.agent.signal(signal.SIGTERM)
+    assert split.agent.wait(bound(15)) == 0
+    start_agent(node)
+    until(lambda: is_alive(node, member), 20, "another agent has found the mesh")
+    until(lambda: not status(node)["problems"], 10, "its peers are active")
+
+
 def test_wesher_does_not_overwrite_an_endpoint_that_wireguard_has_learned(
     make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:
@@ -103,8 +119,8 @@ def test_wesher_does_not_overwrite_an_endpoint_that_wireguard_has_learned(
     running = layout.start(watcher)
     start(translated, "--advertise-addr", translated.address, "--join", watcher.address)
     second = start(mover, "--join", watcher.address)
-    until(lambda: is_alive(watcher, translated), 10, "all are there")
-    until(lambda: is_alive(translated, mover), 10, "all are there")
+    until(partial(is_alive, watcher, translated), 10, "all are there")
+    until(partial(is_alive, translated, mover), 10, "all are there")
 
     def found_at(address: str) -> bool:
         return (
@@ -115,32 +131,32 @@ def test_wesher_does_not_overwrite_an_endpoint_that_wireguard_has_learned(
     def assert_kept() -> None:
         assert endpoint(watcher, translated) == "52.0.9.2:51820"
 
-    until(lambda: found_at("52.0.9.1"), 20, "it is found where its packets come from")
+    until(partial(found_at, "52.0.9.1"), 20, "it is found where its packets come from")
     cloud.move_tunnels(translated, "52.0.9.2")
-    until(lambda: found_at("52.0.9.2"), 20, "and found again when that changes")
+    until(partial(found_at, "52.0.9.2"), 20, "and found again when that changes")
 
     third = start(late, "--join", watcher.address)
     until(lambda: late.name in managed_names(watcher), 10, "a node joins")
     assert_kept()
+
     third.signal(signal.SIGTERM)
     until(lambda: late.name in held_names(watcher), 15, "it leaves")
     assert_kept()
+
     key = public_key(mover)
     second.kill()
     start(mover, "--join", watcher.address)
     until(lambda: endpoint(watcher, mover) is not None and public_key(mover) != key, 20, "a node has a new key")
     assert_kept()
+
     running.signal(signal.SIGHUP)
     watcher.run("wg", "set", INTERFACE, "peer", public_key(translated), "allowed-ips", "")
     overlay = managed_names(watcher)[translated.name]
     until(lambda: allowed_ips(watcher, translated) == f"{overlay}/32", 40, "the regular check repairs the peer")
     assert_kept()
+
     if isinstance(running, Split):
-        running.agent.signal(signal.SIGTERM)
-        assert running.agent.wait(bound(15)) == 0
-        start_agent(watcher)
-        until(lambda: is_alive(watcher, translated), 20, "another agent has found the mesh")
-        until(lambda: not status(watcher)["problems"], 10, "its peers are active")
+        replace_agent(running, watcher, translated)
         assert_kept()
     assert watcher.ping(overlay, timeout=3)
 

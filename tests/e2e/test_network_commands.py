@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import signal
+from functools import partial
 from ipaddress import ip_network
 
 import pytest
@@ -33,6 +34,20 @@ def check_networks(node: Node, *options: str) -> list[tuple[str, str]]:
     return [(one["level"], one["text"].partition(";")[0]) for one in found if one["what"] == "subnets"]
 
 
+def check_failover(first: Node, second: Node, member: Node) -> None:
+    """Take NETWORK away from the first gateway. The member must switch to the second, and the change must be shown."""
+    first.inside.ip("address del 172.20.7.1/24 dev lan0")
+    until(lambda: find_gateways(member)[NETWORK] == second.name, 20, "the other gateway is in use")
+
+    table = member.wesher("status").stdout
+    assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(unhealthy\)$", table, re.MULTILINE)
+    assert findings(member) == []
+    assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +failing for \d+s$", first.wesher("status").stdout, re.MULTILINE)
+    until(lambda: findings(first) == [expect(Fault.GATEWAY_NO_ROUTE, address=NETWORK)], 10, "only the cause is named")
+    events = member.wesher("events", "--no-follow").stdout
+    assert f"  subnet {NETWORK}: {first.name} -> {second.name}\n" in events
+
+
 @pytest.mark.cures("NETWORK_MISSING", "NETWORK_DIFFERS", "IN_ACCEPTED_NETWORK", "NETWORK_HOST_SILENT")
 def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: Lab) -> None:
     """At first, the second gateway announces only a part of a network. Its overlay address lies in another one."""
@@ -57,14 +72,17 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     second.inside.ip(f"route add {OFFICE} dev lan0")
     first.wesher("gateway", "--routes", f"{NETWORK},{cluster}")
     second.wesher("gateway", "--routes", f"{NETWORK},{OFFICE}")
-    watcher, _ = (node.start("gateway", "--watch") for node in (first, second))
+    watcher = first.start("gateway", "--watch")
+    second.start("gateway", "--watch")
+
     start(first, "--routes", f"{NETWORK}=172.20.7.1,{cluster}")
-    until(lambda: status(first), 10, "the first gateway is up")
+    until(partial(status, first), 10, "the first gateway is up")
     start(member, "--join", first.address, "--accept-routes", f"{NETWORK},{OFFICE},{cluster}")
     until(lambda: status(member)["peers"], 10, "it has joined")
     assert why(member, "10.42.0.9").link == "gateway"  # even before the agent calls it a problem
     missing = expect(Fault.NETWORK_MISSING, address=OFFICE)
     until(lambda: findings(member) == [missing], 30, "one network is missing")
+
     office = OFFICE.replace("/16", "/24")
     daemon = start(second, "--join", first.address, "--routes", f"{NETWORK}=172.20.7.2,{office}")
     wrong = [
@@ -86,15 +104,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     watcher.kill()
     forward_to_a_host(lab, first, member, f"{NETWORK},{cluster}")
 
-    first.inside.ip("address del 172.20.7.1/24 dev lan0")
-    until(lambda: find_gateways(member)[NETWORK] == second.name, 20, "the other gateway is in use")
-    shown = member.wesher("status").stdout
-    assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(unhealthy\)$", shown, re.MULTILINE)
-    assert findings(member) == []
-    assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +failing for \d+s$", first.wesher("status").stdout, re.MULTILINE)
-    until(lambda: findings(first) == [expect(Fault.GATEWAY_NO_ROUTE, address=NETWORK)], 10, "only the cause is named")
-    events = member.wesher("events", "--no-follow").stdout
-    assert f"  subnet {NETWORK}: {first.name} -> {second.name}\n" in events
+    check_failover(first, second, member)
 
 
 def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable, Sequence
-from ipaddress import ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from itertools import count
 from pathlib import Path
 
@@ -103,14 +103,21 @@ def test_a_node_whose_address_is_taken_moves_to_the_one_that_approve_suggests(ma
     assert managed_names(first) == {second.name: free}
 
 
+def find_name_with_same_address(net: IPv4Network | IPv6Network, name: str) -> str:
+    """Return another name from which the same address in `net` follows."""
+    address = derive(net, name.encode(), 0)
+    candidates = (f"twin{number}" for number in count())
+    return next(twin for twin in candidates if derive(net, twin.encode(), 0) == address)
+
+
 @pytest.mark.cures("SIGNED_ADDRESS_TAKEN")
 def test_two_owners_approve_one_address_and_another_approval_parts_the_nodes(make_lab: Callable[[int], Lab]) -> None:
     """Each owner signs while the two nodes know nothing of each other."""
     first, second = nodes = make_lab(2).nodes
     net = ip_network("10.70.0.0/24")
-    address = derive(net, first.name.encode(), 0)
-    twin = next(name for number in count() if derive(net, (name := f"twin{number}").encode(), 0) == address)
+    twin = find_name_with_same_address(net, first.name)
     rename(second, twin)
+
     options = "--owner", f"{make_key(first)},{make_key(second)}", "--overlay-net", str(net)
     start(first, *options)
     alone = start(second, *options)

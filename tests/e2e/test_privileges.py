@@ -34,16 +34,18 @@ def test_this_machine_can_show_every_row_of_the_document(seen: dict[str, Table])
 
 def test_the_document_would_be_different_without_a_sandbox() -> None:
     """So the facts come from the running processes, not from the settings."""
-    found, claimed = facts.read("--sandbox", "off"), cells(FILE.read_text(encoding="utf-8"))
-    differ = {
-        (row, name)
-        for title, table in found.items()
-        for row, said in table.items()
-        for name, cell in said.items()
-        if cell is not None and cell != claimed[title][row][name]
-    }
-    assert differ >= {(row, name) for row in ("seccomp", "limits") for name in ("agent", "helper", "log process")}
-    if None not in found["Processes"]["securebits"].values():
-        assert "yes" == found["Files"]["read a program in /usr"]["agent"]
-        assert "yes" == found["Network"]["send UDP anywhere"]["log process"]
-        assert claimed["Processes"]["securebits"] == found["Processes"]["securebits"]
+    observed = facts.read("--sandbox", "off")
+    claimed = cells(FILE.read_text(encoding="utf-8"))
+
+    differing = set()
+    for title, table in observed.items():
+        for row, row_cells in table.items():
+            for name, cell in row_cells.items():
+                if cell is not None and cell != claimed[title][row][name]:
+                    differing.add((row, name))
+
+    assert differing >= {(row, name) for row in ("seccomp", "limits") for name in ("agent", "helper", "log process")}
+    if None not in observed["Processes"]["securebits"].values():
+        assert "yes" == observed["Files"]["read a program in /usr"]["agent"]
+        assert "yes" == observed["Network"]["send UDP anywhere"]["log process"]
+        assert claimed["Processes"]["securebits"] == observed["Processes"]["securebits"]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import Lab, Node, until
+from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.lab import wesher_command
 from tests.lab.layouts import LAYOUTS, Layout, Running
@@ -51,6 +51,23 @@ def holds_a_terminal(pid: int) -> bool:
     return any(os.readlink(f"/proc/{pid}/fd/{fd}").startswith("/dev/pts/") for fd in os.listdir(f"/proc/{pid}/fd"))
 
 
+def list_terminal_holders(program: Daemon) -> set[str]:
+    """Return the start of the command line of each of the program's descendants that has a terminal open."""
+    return {" ".join(argv[:4]) for pid, argv in program.children().items() if holds_a_terminal(pid)}
+
+
+def find_process(command_lines: dict[int, list[str]], word: str) -> int:
+    """Return the pid of the only process that has this word in its command line."""
+    (pid,) = (pid for pid, argv in command_lines.items() if word in argv)
+    return pid
+
+
+def writes_to(writer_pid: int, reader_pid: int) -> bool:
+    """Return whether the stdout or stderr of one process is the stdin of another."""
+    stdin = os.readlink(f"/proc/{reader_pid}/fd/0")
+    return stdin in {os.readlink(f"/proc/{writer_pid}/fd/{fd}") for fd in (1, 2)}
+
+
 def fill(pipe: str) -> int:
     """Write into a pipe until it is full, and return the number of bytes."""
     written, fd = 0, os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
@@ -72,6 +89,11 @@ def is_gone(pid: int) -> bool:
 def forms_of(key: bytes) -> list[bytes]:
     """Return the forms in which a key could be written somewhere."""
     return [key, key.hex().encode(), base64.b64encode(key)]
+
+
+def has_cluster_key(content: bytes) -> bool:
+    """Return whether the cluster key occurs in `content`, in any of its forms."""
+    return any(form in content for form in forms_of(CLUSTER_KEY))
 
 
 def writable_memory(pid: int) -> Iterator[bytes]:
@@ -176,10 +198,11 @@ def test_a_closed_standard_descriptor_does_not_make_the_hosts_file_an_output(
 def test_no_process_has_the_operators_environment(either: Pair) -> None:
     """A separate helper is not checked, because its service manager gives it an environment."""
     _, running = either
-    found = all_of(running)
+    pids = all_of(running)
 
-    for name in ("helper", "agent", "log process") if "log process" in found else ("agent",):
-        entries = Path(f"/proc/{found[name]}/environ").read_bytes().split(b"\0")
+    checked_processes = ("helper", "agent", "log process") if "log process" in pids else ("agent",)
+    for name in checked_processes:
+        entries = Path(f"/proc/{pids[name]}/environ").read_bytes().split(b"\0")
         names = {entry.partition(b"=")[0].decode() for entry in entries if entry}
         assert names - ({"PWD"} if name == "log process" else set()) == CLEAN_ENVIRONMENT  # the shell adds it
 
@@ -248,14 +271,15 @@ def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callab
     for pid in all_of(daemon).values():
         for what in ("environ", "cmdline"):
             content = Path(f"/proc/{pid}/{what}").read_bytes()
-            assert not any(form in content for form in forms_of(CLUSTER_KEY))
+            assert not has_cluster_key(content)
     for name in ("helper", "wireguard-go", "log process"):
         pid = all_of(daemon)[name]
-        assert not any(form in region for region in writable_memory(pid) for form in forms_of(CLUSTER_KEY)), name
-    given = {str(node.inside.root / "run/cluster.key")} if way == "file" else set()
-    holders = {path for path, content in files_of(node) if any(form in content for form in forms_of(CLUSTER_KEY))}
+        assert not any(has_cluster_key(region) for region in writable_memory(pid)), name
+
+    given_files = {str(node.inside.root / "run/cluster.key")} if way == "file" else set()
+    holders = {path for path, content in files_of(node) if has_cluster_key(content)}
     state = node.inside.root / "var/lib/wesher/wgoverlay.json"
-    assert holders - given == {str(state)}
+    assert holders - given_files == {str(state)}
     assert (state.stat().st_uid, state.stat().st_mode & 0o777) == (AGENT_UID, 0o600)
     assert (state.parent.stat().st_uid, state.parent.stat().st_mode & 0o777) == (AGENT_UID, 0o700)
 
@@ -347,8 +371,9 @@ def test_agent_and_wireguard_do_not_have_the_operators_terminal_open(make_lab: C
     until(lambda: status(node), 10, "up")
     key = node.wesher("key", "show").stdout.strip()
     assert f"new cluster key generated: {key}" in terminal.stdout_text()
-    (helper,) = (pid for pid, argv in terminal.children().items() if "privhelper" in argv)
-    holders = {" ".join(argv[:4]) for pid, argv in terminal.children().items() if holds_a_terminal(pid)}
+
+    helper = find_process(terminal.children(), "privhelper")
+    holders = list_terminal_holders(terminal)
     assert not any("wesher.agent" in argv or "wireguard-go" in argv for argv in holders)
     assert any("cat -v" in argv for argv in holders)  # the search works
     os.kill(helper, signal.SIGINT)
@@ -374,15 +399,13 @@ def test_only_the_log_process_writes_into_the_operators_pipe(make_lab: Callable[
     node = make_lab(1).nodes[0]
     piped = node.start_program("sh", "-c", f"{wesher_command()} --user {AGENT_UID}:{HELPER_UID} 2>&1 | cat")
     until(lambda: status(node), 10, "up")
+
     children = piped.children()
     (cat,) = (pid for pid, argv in children.items() if argv == ["cat"])
-    holders = {
-        " ".join(argv)
-        for pid, argv in children.items()
-        if pid != cat and os.readlink(f"/proc/{cat}/fd/0") in {os.readlink(f"/proc/{pid}/fd/{n}") for n in (1, 2)}
-    }
+    holders = {" ".join(argv) for pid, argv in children.items() if pid != cat and writes_to(pid, cat)}
     assert {" ".join(COMMAND), "cat -v"} == holders
-    (agent,) = (pid for pid, argv in children.items() if "wesher.agent" in argv)
+
+    agent = find_process(children, "wesher.agent")
     with open(f"/proc/{agent}/fd/2", "wb", buffering=0) as agents_stderr:
         agents_stderr.write(b"\x1b[2J\n")
     until(lambda: "^[[2J" in piped.stdout_text(), 5, "it is spelled out")
@@ -474,11 +497,13 @@ def test_the_agent_of_the_split_layout_does_not_have_the_terminal_open(make_lab:
     as_agent = " ".join((*as_user(AGENT_UID), command))
     terminal = node.start_program("script", "--quiet", "--return", "--command", as_agent, "/dev/null")
     until(lambda: status(node), 10, "up")
-    holders = {" ".join(argv[:4]) for pid, argv in terminal.children().items() if holds_a_terminal(pid)}
+
+    holders = list_terminal_holders(terminal)
     assert not any("wesher.agent" in argv for argv in holders)
     assert any("cat -v" in argv for argv in holders)  # the search works
     until(lambda: "DEBUG agent: 'node1' is " in terminal.stdout_text(), 5, "what it says is on the terminal")
-    (agent,) = (pid for pid, argv in terminal.children().items() if "wesher.agent" in argv)
+
+    agent = find_process(terminal.children(), "wesher.agent")
     for fd in (1, 2):  # so Ctrl-S costs log lines, but no answers to pings
         flags = re.search(r"(?m)^flags:\s*([0-7]+)$", Path(f"/proc/{agent}/fdinfo/{fd}").read_text())
         assert flags is not None

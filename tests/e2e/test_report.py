@@ -24,9 +24,15 @@ def test_a_broken_tunnel_and_a_dead_node_are_one_finding_each(make_lab: Callable
     daemons = start_unsigned(*nodes, options=["--no-relay", "--allow", f"{first.name}:22"])
     approve_by_keys(first, *nodes)
     await_mesh(nodes)
-    command, page = [*prepare_owner(tmp_path, *nodes), "report"], tmp_path / "mesh.html"
-    endpoint = next(one["endpoint"] for one in status(second)["peers"] if one["name"] == third.name)
-    dropping(second, f"{UNREADABLE} ip{'6' * (':' in endpoint)} saddr {endpoint} udp dport 51820")
+    command = [*prepare_owner(tmp_path, *nodes), "report"]
+    page = tmp_path / "mesh.html"
+
+    endpoint = next(peer["endpoint"] for peer in status(second)["peers"] if peer["name"] == third.name)
+    family = "ip6" if ":" in endpoint else "ip"
+    dropping(second, f"{UNREADABLE} {family} saddr {endpoint} udp dport 51820")
+
+    def have_others_noticed() -> bool:
+        return all(status(node)["mesh"]["failed"] for node in (first, second))
 
     page.write_bytes(subprocess.check_output(command))
     with open_browser() as browser:
@@ -42,7 +48,7 @@ def test_a_broken_tunnel_and_a_dead_node_are_one_finding_each(make_lab: Callable
         assert browser.read("aside") == []
 
         daemons[2].kill()
-        until(lambda: all(status(one)["mesh"]["failed"] for one in (first, second)), 60, "the others have noticed")
+        until(have_others_noticed, 60, "the others have noticed")
         planted = b"<script>document.body.remove()</script><style>.finding { display: none }</style>"
         page.write_bytes(subprocess.check_output(command) + planted)
         browser.open(page)

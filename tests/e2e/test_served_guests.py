@@ -267,23 +267,25 @@ def test_a_bad_request_changes_nothing(hub: Node) -> None:
     hub.inside.ip("route add blackhole 172.29.0.0/16")
     tell(hub, RETIRE_ANNA)
     tell(hub, replace(SERVE, guests=(BOB,)))
-    before, carol = hub.read(FILE), make_guest("carol", 4)
-    bad_guests = (
-        replace(carol, name=Name("x\n[Interface]\nPostUp = id")),
-        *(replace(carol, address=one) for one in (ANNA.address, BOB.address, NET[1], OVERLAY[5], None)),
-        *(replace(carol, public_key=one) for one in (ANNA.public_key, BOB.public_key, None)),
-    )
+    before = hub.read(FILE)
+
+    carol = make_guest("carol", 4)
+    bad_guests = [replace(carol, name=Name("x\n[Interface]\nPostUp = id"))]
+    for address in (ANNA.address, BOB.address, NET[1], OVERLAY[5], None):
+        bad_guests.append(replace(carol, address=address))
+    for key in (ANNA.public_key, BOB.public_key, None):
+        bad_guests.append(replace(carol, public_key=key))
+
+    bad_requests = [replace(SERVE, guests=(BOB, guest)) for guest in bad_guests]
+    for net in ("172.29.4.0/24", "10.1.0.0/24", "8.8.8.0/24"):
+        bad_requests.append(replace(SERVE, guests=(), net=IPv4Network(net)))
+    for port in (0, 51900):
+        bad_requests.append(replace(SERVE, guests=(), port=port))
+    bad_requests.append(replace(SERVE, guests=(), host="$(id)"))
+
     with open_socket(hub.inside.pid) as other_program:
         other_program.bind(("", 51900))
-        for request in (
-            *(replace(SERVE, guests=(BOB, one)) for one in bad_guests),
-            *(
-                replace(SERVE, guests=(), net=IPv4Network(one))
-                for one in ("172.29.4.0/24", "10.1.0.0/24", "8.8.8.0/24")
-            ),
-            *(replace(SERVE, guests=(), port=port) for port in (0, 51900)),
-            replace(SERVE, guests=(), host="$(id)"),
-        ):
+        for request in bad_requests:
             assert isinstance(ask(hub, request), Refusal), request
     assert (hub.read(FILE), count_peers(hub)) == (before, 1)
 

@@ -33,13 +33,16 @@ class Scene:
     def __init__(self, lab: Lab, *, is_hidden: bool) -> None:
         self.lab = lab
         *self.servers, self.stolen, self.laptop = lab.nodes
-        for node in lab.nodes[:3] if is_hidden else lab.nodes:
+        public_nodes = lab.nodes[:3] if is_hidden else lab.nodes
+        for node in public_nodes:
             make_public(node)
         home = Router(lab, [self.laptop]) if is_hidden else None
+
         *_, stolen_daemon, self.daemon = start_signed(lab.nodes)
         self.restart_laptop()
         await_mesh(lab.nodes)
-        self.thief, self.key = Thief(self.stolen, lab.nodes), key_of(self.stolen)
+        self.thief = Thief(self.stolen, lab.nodes)
+        self.key = key_of(self.stolen)
         self.entries = self.thief.read_members(self.servers[0])
 
         self.laptop.link_down()

@@ -245,35 +245,43 @@ def test_the_state_file_has_the_form_that_the_original_reads(node: Node) -> None
     assert text == expected.replace("SEEN", str(seen))
 
 
+def build_go_reader(directory: Path) -> None:
+    """Compile GO_READER to the program `reader` in this directory. Without Go, skip the test, or fail it in CI."""
+    go = shutil.which("go")
+    if go is None:
+        skip_but_in_ci("NOT TESTED: Go is not installed, so nothing but the file's shape says that Go can read it")
+
+    (directory / "main.go").write_text(GO_READER)
+    environment = {"PATH": os.environ["PATH"], "HOME": str(directory), "GOCACHE": str(directory / "cache")}
+    environment |= {"GO111MODULE": "off", "GOFLAGS": "", "CGO_ENABLED": "0"}
+    if "GOROOT" in os.environ:
+        environment["GOROOT"] = os.environ["GOROOT"]
+    subprocess.run([go, "build", "-o", "reader", "main.go"], cwd=directory, env=environment, check=True, timeout=100)
+
+
+def read_by_go(directory: Path, content: bytes) -> list[Any]:
+    """Give a state file to the reader in this directory. Return its lines, with those that are JSON decoded."""
+    (directory / "state.json").write_bytes(content)
+    done = subprocess.run([directory / "reader", directory / "state.json"], capture_output=True, check=True)
+    return [json.loads(line) if line[0] == "{" else line for line in done.stdout.decode().splitlines()]
+
+
 @pytest.mark.guards("C-87")
 @pytest.mark.parametrize("former", [GO_026, GO_MASTER], ids=["0.2.6", "master"])
 def test_the_original_can_read_the_state_file(node: Node, tmp_path: Path, former: bytes) -> None:
     """Go's own decoder reads it with the types of both versions. Each version discards the file of the other one."""
-    go = shutil.which("go")
-    if go is None:
-        skip_but_in_ci("NOT TESTED: Go is not installed, so nothing but the file's shape says that Go can read it")
-    (tmp_path / "main.go").write_text(GO_READER)
-    environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "GOCACHE": str(tmp_path / "cache")}
-    environment |= {"GO111MODULE": "off", "GOFLAGS": "", "CGO_ENABLED": "0"} | (
-        {"GOROOT": os.environ["GOROOT"]} if "GOROOT" in os.environ else {}
-    )
-    subprocess.run([go, "build", "-o", "reader", "main.go"], cwd=tmp_path, env=environment, check=True, timeout=100)
-
-    def read_by_go(content: bytes) -> list[Any]:
-        (tmp_path / "state.json").write_bytes(content)
-        done = subprocess.run([tmp_path / "reader", tmp_path / "state.json"], capture_output=True, check=True)
-        return [json.loads(line) if line[0] == "{" else line for line in done.stdout.decode().splitlines()]
+    build_go_reader(tmp_path)
 
     node.write(OF_026 if former is GO_026 else FILE, former)
     stop(run(node))
 
-    for seen in read_by_go(node.read(FILE)):
-        assert seen["ClusterKey"] == KEY_TEXT
-        assert [(entry["Name"], entry["Addr"]) for entry in seen["Nodes"]] == NODES
+    for decoded in read_by_go(tmp_path, node.read(FILE)):
+        assert decoded["ClusterKey"] == KEY_TEXT
+        assert [(entry["Name"], entry["Addr"]) for entry in decoded["Nodes"]] == NODES
     metas = [entry.get("Meta") for entry in json.loads(former)["Nodes"]]
-    assert [entry["Meta"] for entry in read_by_go(node.read(FILE))[1]["Nodes"]] == metas
-    assert "master discards it" in read_by_go(GO_026)
-    assert "0.2.6 discards it" in read_by_go(GO_MASTER)
+    assert [entry["Meta"] for entry in read_by_go(tmp_path, node.read(FILE))[1]["Nodes"]] == metas
+    assert "master discards it" in read_by_go(tmp_path, GO_026)
+    assert "0.2.6 discards it" in read_by_go(tmp_path, GO_MASTER)
 
 
 # --- damaged files

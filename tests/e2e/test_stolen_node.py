@@ -6,9 +6,9 @@ from __future__ import annotations
 import base64
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import count
 from pathlib import Path
 
@@ -182,26 +182,37 @@ def test_a_member_cannot_bring_in_a_node_that_no_owner_has_approved(lab: Lab) ->
     await_mesh(lab.nodes)
 
 
+def search_names_that_can_claim(
+    owner: Owner, wanted: IPv4Address | IPv6Address, taken: IPv4Address | IPv6Address
+) -> Iterator[tuple[str, int]]:
+    """Yield the names from which `wanted` follows at a later attempt, each with that attempt. Their first address is
+    neither `wanted` nor `taken`."""
+    for number in count():
+        name = f"web{number}"
+        for attempt in range(1, MAX_ATTEMPT + 1):
+            is_wanted = derive(owner.net, name.encode(), attempt) == wanted
+            if is_wanted and derive(owner.net, name.encode(), 0) not in (wanted, taken):
+                yield name, attempt
+
+
 @pytest.mark.hosts("plain", because="it needs an overlay net of its own")
 def test_a_member_cannot_take_the_address_of_another_with_an_older_claim(lab: Lab) -> None:
     """Its name was chosen so that db1's address is among those that follow from it. Without an owner, db1 would
     give way."""
     app, db1, stolen = lab.nodes
     owner = Owner(net=ip_network("10.70.0.0/24"))
-    wanted, taken = derive(owner.net, db1.name.encode(), 0), derive(owner.net, app.name.encode(), 0)
-    name, attempt = next(
-        (name, attempt)
-        for name in (f"web{number}" for number in count())
-        for attempt in range(1, MAX_ATTEMPT + 1)
-        if derive(owner.net, name.encode(), attempt) == wanted
-        and derive(owner.net, name.encode(), 0) not in (wanted, taken)
-    )
+    wanted = derive(owner.net, db1.name.encode(), 0)
+    taken = derive(owner.net, app.name.encode(), 0)
+    name, attempt = next(search_names_that_can_claim(owner, wanted, taken))
     rename(stolen, name)
+
     options = *OWNED, "--overlay-net", str(owner.net), "--join", app.address
     *_, daemon = [start(node, *options) for node in lab.nodes]
     publish(app, *(certify(node, owner) for node in lab.nodes))
     await_mesh(lab.nodes)
-    thief, names = Thief(stolen, [app, db1]), managed_names(app)
+
+    thief = Thief(stolen, [app, db1])
+    names = managed_names(app)
     thief.chain = (certify(stolen, owner),)
     entry = thief.read_members(app)[name]
     os.kill(daemon.agent_pid, signal.SIGSTOP)

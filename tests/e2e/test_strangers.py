@@ -41,6 +41,19 @@ def name_with_address_of(name: str) -> str:
     return next(f"twin-{i}" for i in count() if derive(NET, f"twin-{i}".encode(), 0) == wanted)
 
 
+def await_seven_refusals(node: Node) -> dict[str, str]:
+    """Wait until the node refuses seven members. Return the last reason for each member that it refused meanwhile."""
+    reasons: dict[str, str] = {}
+
+    def are_all_named() -> bool:
+        refused = status(node)["refused"]
+        reasons.update({entry["name"]: entry["peer_reason"] or entry["hosts_reason"] for entry in refused})
+        return len(refused) == 7
+
+    until(are_all_named, 10, f"{node.name} names the seven others")
+    return reasons
+
+
 @pytest.mark.guards("T-36", "C-83", "C-93")
 def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> None:
     """They have invalid metadata, an invalid key, a newline in the name, a taken address, or an address outside the
@@ -65,21 +78,17 @@ def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> Non
 
     for node in mesh:
         until(lambda n=node: "honest" in managed_names(n), 15, f"{node.name} has the honest one among them")
-        reasons = {}
+        reasons = await_seven_refusals(node)
 
-        def all_named(node: Node = node, reasons: dict[str, str] = reasons) -> bool:
-            refused = status(node)["refused"]
-            reasons.update({entry["name"]: entry["peer_reason"] or entry["hosts_reason"] for entry in refused})
-            return len(refused) == 7
-
-        until(all_named, 10, f"{node.name} names the seven others")
+        if node is second:
+            twin_reason = expect_cause(Fault.PEER_OWN_ADDRESS)
+        else:
+            twin_reason = expect_cause(Fault.ADDRESS_CONFLICT, name=second.name)
         expected = {
             "garbage": expect_cause(Fault.BAD_METADATA, word="malformed"),
             "badkey": expect_cause(Fault.BAD_METADATA, word="bad_key"),
             "new\n192.0.2.66\tline": expect_cause(Fault.BAD_NAME),
-            twin: expect_cause(Fault.PEER_OWN_ADDRESS)
-            if node is second
-            else expect_cause(Fault.ADDRESS_CONFLICT, name=second.name),
+            twin: twin_reason,
             "outside": expect_cause(Fault.PEER_OUTSIDE_NET),
             "thief": expect_cause(Fault.PEER_OWN_ADDRESS if node is third else Fault.PEER_NOT_DERIVED),
             "localhost": expect_cause(Fault.HOSTS_RESERVED),
@@ -88,6 +97,7 @@ def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> Non
         assert keys[node.name] <= peer_keys(node)
         assert {"honest"} | {other.name for other in mesh if other is not node} == set(managed_names(node))
         assert b"192.0.2.66" not in node.hosts()
+
     table = first.wesher("status").stdout
     assert ("no tunnel to 'new\\n192.0.2.66\\tline': " + expect_cause(Fault.BAD_NAME)).is_in(table)
     for node in mesh:

@@ -313,6 +313,16 @@ def test_a_node_gives_up_its_range_when_it_joins_another_mesh(make_lab: Callable
     assert b"WESHER_ADDRESS_RANGE" not in web.read(SETTINGS)
 
 
+def check_partition_and_return(lab: Lab, db1: Node, web_a: Node) -> None:
+    """Cut web-a off and reconnect it. Meanwhile, web-a must complain about db1, but db1 not about web-a."""
+    lab.partition([web_a])
+    until(lambda: list_states(db1)["web-a"] == list_states(web_a)["db1"] == "failed", 30, "each has lost the other")
+    assert (check(db1), "db1 failed" in check(web_a)) == ("", True)
+
+    lab.heal()
+    until(lambda: set(list_states(db1).values()) == {"alive"}, 30, "web-a is back")
+
+
 @pytest.mark.nightly  # gossip takes a minute to drop a failed member
 def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int], Lab]) -> None:
     lab = make_lab(3)
@@ -324,11 +334,7 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
     await_mesh([db1, second])
     until(lambda: check(db1) == check(second) == "", 20, "nobody complains about the replaced machine")
 
-    lab.partition([second])
-    until(lambda: list_states(db1)["web-a"] == list_states(second)["db1"] == "failed", 30, "each has lost the other")
-    assert (check(db1), "db1 failed" in check(second)) == ("", True)
-    lab.heal()
-    until(lambda: set(list_states(db1).values()) == {"alive"}, 30, "web-a is back")
+    check_partition_and_return(lab, db1, second)
 
     replacement.kill()
     until(lambda: list_states(db1)["web-a"] == "failed", 30, "web-a has failed")

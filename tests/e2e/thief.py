@@ -82,7 +82,9 @@ class Thief:
 
     def ask(self, victim: Node, message: bytes) -> StreamMessage | DoorAnswer:
         """Send a request over TCP, and return the answer."""
-        request, reader, answer = self._seal(victim, message), StreamReader(KEYRING), None
+        request = self._seal(victim, message)
+        reader = StreamReader(KEYRING)
+        answer = None
         with self._open_socket(victim, socket.SOCK_STREAM) as stream:
             stream.settimeout(bound(5))
             stream.connect((victim.address, GOSSIP_PORT))
@@ -91,6 +93,7 @@ class Thief:
                 data = stream.recv(65536)
                 assert data, f"{victim.name} has closed the connection without an answer"
                 answer = reader.decrypt(data)
+
         if is_door_answer(answer):
             return DoorAnswer.from_bytes(answer)
         if self.chain:
@@ -111,8 +114,10 @@ class Thief:
                 with suppress(OSError, WireError):  # he can't open what is meant for the members that he poses as
                     data, source = udp.recvfrom(65536)
                     plain = self._key.open(Envelope.from_bytes(decrypt_datagram(data, KEYRING)), self._keys[victim])
-                    pings = [one for one in decode_packet(plain).messages if isinstance(one, Ping | IndirectPing)]
-                    heard_from, acks = source, [Ack(ping.seq_no) for ping in pings]
+                    messages = decode_packet(plain).messages
+                    pings = [message for message in messages if isinstance(message, Ping | IndirectPing)]
+                    heard_from = source
+                    acks = [Ack(ping.seq_no) for ping in pings]
                 if heard_from is not None:
                     udp.sendto(self._pack(victim, [*acks, *make_lies()]), heard_from)
 
