@@ -139,7 +139,8 @@ def get_allowed_ips(subject: Subject) -> dict[bytes, frozenset[Network]]:
 
 def assert_report_is_true(subject: Subject) -> None:
     """Check that the device reports its real state. It must leave out nothing, and report nothing old."""
-    real, reported = subject.read(), subject.device.read()
+    real = subject.read()
+    reported = subject.device.read()
     assert (reported.has_key, reported.port) == (real.public_key == PUBLIC, real.port)
     assert get_allowed_ips(subject) == real.allowed_ips
     assert {key: status.keepalive_s for key, status in read_statuses(subject).items()} == real.keepalives
@@ -157,7 +158,8 @@ def allowed_ips_are_exactly_the_overlay_address(subject: Subject) -> None:
 @claim
 def a_peer_has_the_networks_to_which_it_leads(subject: Subject) -> None:
     """One of them can be a single address. They move to another peer, whichever of the two is set first."""
-    gateway, other = replace(A, subnets=0b0111), replace(B, subnets=0b1000)
+    gateway = replace(A, subnets=0b0111)
+    other = replace(B, subnets=0b1000)
     set_peers(subject.device, gateway, other, V6)
     assert_has(subject, gateway, other, V6)
     for first, second in ((0b1000, 0b0111), (0, 0b1111), (0b0100, 0b1001), (0, 0)):
@@ -232,7 +234,8 @@ def every_peer_is_reported(subject: Subject) -> None:
         V6.public_key: (V6.endpoint, 40000, 0, 0),
         B.public_key: (None, 0, 0, 0),
     } == {
-        key: (one.endpoint, one.port, one.last_handshake, one.rx_bytes) for key, one in read_statuses(subject).items()
+        key: (status.endpoint, status.port, status.last_handshake, status.rx_bytes)
+        for key, status in read_statuses(subject).items()
     }
 
 

@@ -132,13 +132,14 @@ class FakeDevice:
         key = peer.public_key
         self.peers.setdefault(key, None)
         if sets_endpoint:
-            self.peers[key], self.ports[key] = peer.endpoint, peer.port
+            self.peers[key] = peer.endpoint
+            self.ports[key] = peer.port
         self.keepalives[key] = self.keepalive
         if replaces_ips:
             self.interruptions += key in self.allowed.values()
             self.take_addresses(key)
-        own, *subnets = allowed_ips
-        self.allowed |= dict.fromkeys((own.network_address, *subnets), key)
+        host_network, *subnets = allowed_ips
+        self.allowed |= dict.fromkeys((host_network.network_address, *subnets), key)
 
     def remove_peer(self, key: bytes) -> None:
         self.kernel.step("remove", key)
@@ -405,20 +406,26 @@ class FakeMachine:
         linger_s: float = 0.0,
     ) -> Mesh:
         """Do what the launcher does, and return the new helper's state. A link that has `private_key` is inherited."""
-        device, link, public_key = self.device, self.link, public_half(private_key)
+        device = self.device
+        link = self.link
+        public_key = public_half(private_key)
         if device.key != public_key or not link.is_there:
             device.reset(private_key)
             link.lose()
             link.is_there = True
-        device.keepalive, link.accepted, link.assigned = pinned.keepalive, pinned.accepted_subnets, link.address
-        inherited = dict.fromkeys(device.peers) | {
-            key: at for at, key in device.allowed.items() if isinstance(at, Address)
+
+        device.keepalive = pinned.keepalive
+        link.accepted = pinned.accepted_subnets
+        link.assigned = link.address
+
+        addresses = {key: at for at, key in device.allowed.items() if isinstance(at, Address)}
+        inherited = dict.fromkeys(device.peers) | addresses
+        inherited_ips = {
+            status.public_key: tuple(map(ip_network, status.allowed_ips)) for status in device.list_statuses()
         }
-        inherited_ips = {one.public_key: tuple(map(ip_network, one.allowed_ips)) for one in device.list_statuses()}
         link.blocked |= link.routes | self.list_recorded_addresses()
-        kept = self.access.sets if self.access is not None and inherited else {}
-        sets = {rule.pattern: kept.get(rule.pattern, set()) for rule in pinned.allow}
-        self.access = FakeAccess(self.kernel, sets) if sets else None
+        self.access = self._make_access(pinned, has_inherited_peers=bool(inherited))
+
         greeting = encode_greeting(
             pinned, WireGuardLink(Backend.USERSPACE, 1, public_key), private_gossip_key, has_hosts_file=pinned.etc_hosts
         )
@@ -440,3 +447,9 @@ class FakeMachine:
             inherited_ips=inherited_ips,
             confirm_by=clock() + linger_s + CHECK_INTERVAL_S,
         )
+
+    def _make_access(self, pinned: Pinned, *, has_inherited_peers: bool) -> FakeAccess | None:
+        """Return a new helper's access sets, or None if it has no rules. Inherited peers stay in their sets."""
+        old_sets = self.access.sets if self.access is not None and has_inherited_peers else {}
+        sets = {rule.pattern: old_sets.get(rule.pattern, set()) for rule in pinned.allow}
+        return FakeAccess(self.kernel, sets) if sets else None

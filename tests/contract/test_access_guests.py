@@ -90,20 +90,28 @@ def test_a_saved_ruleset_with_guests_loads_and_brings_none_of_them_back(bench: B
     assert [bench.arrives(source, 22) for source in (ANNA, BOB)] == [True, False]
 
 
+def make_guests(count: int, nets: list[IPv4Network]) -> tuple[GuestAddress, ...]:
+    """Return guests that are spread over the networks. One for each rule is named `x*`, and the rest `g*`."""
+    guests = []
+    for number in range(count):
+        prefix = "x" if number < MAX_ACCESS_RULES else "g"
+        net = nets[number % len(nets)]
+        guests.append(GuestAddress(f"{prefix}{number}", net[2 + number // len(nets)]))
+    return tuple(guests)
+
+
 def test_the_largest_table_with_guests_replaces_another(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """No two rules can share their ports or their guests, and each has nearly all of the guests."""
     monkeypatch.setattr(access_table, "_SEND_BUFFER_BYTES", USUAL_WMEM_MAX_BYTES)
     admit(bench)
     nets = [IPv4Network(f"172.27.{number}.0/24") for number in range(MAX_ACCEPTED_ROUTES)]
     bench.pinned = replace(bench.pinned, accept_routes=tuple(map(AcceptedSubnet, nets)))
-    for first in (10000, 20000):
-        bench.guests = tuple(
-            GuestAddress(f"{'x' if n < MAX_ACCESS_RULES else 'g'}{n}", nets[n % len(nets)][2 + n // len(nets)])
-            for n in range(MAX_GUESTS - (first == 10000))
-        )
+
+    for first, guest_count in ((10000, MAX_GUESTS - 1), (20000, MAX_GUESTS)):
+        bench.guests = make_guests(guest_count, nets)
         rules = []
         for number in range(MAX_ACCESS_RULES):
-            starts = (first + 100 * number + 10 * one for one in range(MAX_PORT_RANGES))
+            starts = (first + 100 * number + 10 * index for index in range(MAX_PORT_RANGES))
             ports = "+".join(f"{start}-{start + 5}" for start in starts)
             rules.append(f"g*+x{number}+node{first + number}:{bench.locate('db1')}:{ports}")
         bench.start(",".join(rules))

@@ -141,7 +141,10 @@ class Bench:
         return False
 
     def add_address(self, node: Node, address: object, interface: str) -> None:
-        node.inside.ip(f"address add {address} dev {interface}{' nodad' * (self.pinned.overlay_net.version == 6)}")
+        command = f"address add {address} dev {interface}"
+        if self.pinned.overlay_net.version == 6:
+            command += " nodad"
+        node.inside.ip(command)
 
     def forget_connections(self) -> None:
         with inside(self.host.inside), closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:

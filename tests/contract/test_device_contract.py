@@ -47,13 +47,11 @@ class FakeSubject:
     def read(self) -> Reading:
         """Return the state that the attributes have."""
         fake = self.device
-        return Reading(
-            fake.key,
-            fake.port,
-            {key: (ip, fake.ports.get(key) or PORT) for key, ip in fake.peers.items() if ip is not None},
-            {key: frozenset(ip_network(a) for a, owner in fake.allowed.items() if owner == key) for key in fake.peers},
-            fake.keepalives,
-        )
+        endpoints = {key: (ip, fake.ports.get(key) or PORT) for key, ip in fake.peers.items() if ip is not None}
+        allowed_ips = {}
+        for key in fake.peers:
+            allowed_ips[key] = frozenset(ip_network(ip) for ip, owner in fake.allowed.items() if owner == key)
+        return Reading(fake.key, fake.port, endpoints, allowed_ips, fake.keepalives)
 
     def tamper(self, what: Tampering) -> None:
         """Change the attributes."""

@@ -174,27 +174,42 @@ def holds(gateway: Gateway, allow: Sequence[str], assertion: str) -> bool:
     return True
 
 
+def check_assertions(gateway: Gateway, allow: Sequence[str], text: str, passing: set[Probe]) -> tuple[bool, bool]:
+    """Return whether `text` holds as must-allow and as must-deny, and check both against the `passing` probes."""
+    (assertion,) = gateway.parse([text]).select_rules("gw")
+    results = [probe in passing for probe in gateway.probes if probe.is_within(assertion)]
+    outcome = (holds(gateway, allow, f'must-allow = ["{text}"]'), holds(gateway, allow, f'must-deny = ["{text}"]'))
+    assert outcome == (all(results), not any(results)), (allow, text)
+    return outcome
+
+
 def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway) -> None:
-    rng, allow, outcomes = Random(1), list[str](), set()
-    rules, passing = gateway.parse(allow).select_rules("gw"), set[Probe]()
+    rng = Random(1)
+    allow: list[str] = []
+    outcomes = set()
+    rules = gateway.parse(allow).select_rules("gw")
+    passing: set[Probe] = set()
     for _ in range(60):
-        old_rules, passed = rules, passing
-        allow = rng.sample(allow, min(len(allow), 3)) + [gateway.draw_rule(rng) for _ in range(rng.choice((1, 2, 12)))]
+        old_rules = rules
+        passed_before = passing
+        allow = rng.sample(allow, min(len(allow), 3))
+        allow += [gateway.draw_rule(rng) for _ in range(rng.choice((1, 2, 12)))]
         file = gateway.parse(allow)
-        rules, passing = file.select_rules("gw"), gateway.list_passing(file)
-        gains, opened = [*list_gains(old_rules, rules)], passing - passed
-        assert opened <= {one for gain in gains for one in gateway.probes if one.is_within(gain)} <= passing, allow
+        rules = file.select_rules("gw")
+        passing = gateway.list_passing(file)
+
+        gains = list(list_gains(old_rules, rules))
+        opened = passing - passed_before
+        planned = {probe for gain, probe in product(gains, gateway.probes) if probe.is_within(gain)}
+        assert opened <= planned <= passing, allow
         for gain in gains:
             for name in gain.names:
-                new_ports = {one.port for one in opened if one.is_within(gain._replace(pattern=name))}
-                assert new_ports == {*filter(gain.covers, PORTS)}, (old_rules, gain)
-        for text in (gateway.draw_rule(rng) for _ in range(4)):
-            (assertion,) = gateway.parse([text]).select_rules("gw")
-            results = [one in passing for one in gateway.probes if one.is_within(assertion)]
-            outcomes.add(
-                outcome := tuple(holds(gateway, allow, f'must-{kind} = ["{text}"]') for kind in ("allow", "deny"))
-            )
-            assert outcome == (all(results), not any(results)), (allow, text)
+                new_ports = {probe.port for probe in opened if probe.is_within(gain._replace(pattern=name))}
+                assert new_ports == set(filter(gain.covers, PORTS)), (old_rules, gain)
+
+        for _ in range(4):
+            text = gateway.draw_rule(rng)
+            outcomes.add(check_assertions(gateway, allow, text, passing))
     assert len(outcomes) == 3
 
 

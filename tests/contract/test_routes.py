@@ -1022,25 +1022,29 @@ def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
 ) -> None:
     """Its two routes exist from the first check on, also without an address and without a peer. Each other program can
     remove the first one, and then no packet leaves in clear. The next check repairs it."""
-    networks, (own, peer, *_) = ACCEPTED[overlay[0].version], overlay[1]
-    machine.ip(*LAN, f"route add {'0.0.0.0/0' if own.version == 4 else '::/0'} dev lan")
+    networks = ACCEPTED[overlay[0].version]
+    own_address, peer, *_ = overlay[1]
+    default_route = "0.0.0.0/0" if own_address.version == 4 else "::/0"
+    machine.ip(*LAN, f"route add {default_route} dev lan")
     assert expected_routes(networks) == network_routes()
-    assert [] == repair(accepting, own, [peer])
+    assert [] == repair(accepting, own_address, [peer])
     hosts = [ip_network(text)[-1] for text in networks]
-    for command in (
-        f"address flush dev {NAME}",
-        f"link set {NAME} down",
-        *(f"route del {net} dev {NAME}" for net in networks),
-    ):
+
+    def list_outgoing_links() -> set[str | None]:
+        return {get_outgoing_link(host) for host in hosts}
+
+    route_deletions = [f"route del {net} dev {NAME}" for net in networks]
+    for command in (f"address flush dev {NAME}", f"link set {NAME} down", *route_deletions):
         machine.ip(command)
-        assert {None, NAME} >= {get_outgoing_link(host) for host in hosts}
-        repair(accepting, own, [peer])
+        assert {None, NAME} >= list_outgoing_links()
+        repair(accepting, own_address, [peer])
         assert expected_routes(networks) == network_routes()
-        assert {NAME} == {get_outgoing_link(host) for host in hosts}
-    assert [] == repair(accepting, own, [peer])
+        assert {NAME} == list_outgoing_links()
+    assert [] == repair(accepting, own_address, [peer])
+
     accepting.delete()
     assert expected_routes(networks, with_link=False) == network_routes()
-    assert {None} == {get_outgoing_link(host) for host in hosts}
+    assert {None} == list_outgoing_links()
     accepting.unblock_all()
     assert set() == network_routes()
 

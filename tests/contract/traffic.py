@@ -55,32 +55,36 @@ def check_traffic(
 
     `make` adds a link called INTERFACE to a machine, and sets its key and port."""
     overlay, underlay = FAMILIES[families]
-    private = [os.urandom(32) for _ in range(2)]
+    private = [os.urandom(32), os.urandom(32)]
     devices = [make(near, private[0])]
     with inside(far.namespaces):
         devices.append(make(far, private[1]))
     keys = [public_key_of(key) for key in private]
-    ours = [_address(overlay, number) for number in (1, 2)]
-    theirs = [_address(underlay, number) for number in (1, 2)]
+    overlay_ips = [_address(overlay, 1), _address(overlay, 2)]
+    lan_ips = [_address(underlay, 1), _address(underlay, 2)]
+
     for here, there, machine in ((0, 1, near), (1, 0, far)):
-        endpoint = theirs[there] if machine is near else LEARNED
-        set_peers(devices[here], Peer(keys[there], endpoint, ours[there], "node"))
+        endpoint = lan_ips[there] if machine is near else LEARNED
+        set_peers(devices[here], Peer(keys[there], endpoint, overlay_ips[there], "node"))
+        prefix_length = 24 if lan_ips[here].version == 4 else 64
         machine.ip(
-            _assign(theirs[here], "lan", 24 if theirs[here].version == 4 else 64),
+            _assign(lan_ips[here], "lan", prefix_length),
             "link set lan up",
-            _assign(ours[here], INTERFACE, ours[here].max_prefixlen),
+            _assign(overlay_ips[here], INTERFACE, overlay_ips[here].max_prefixlen),
             f"link set {INTERFACE} up",
-            f"route add {ours[there]} dev {INTERFACE}",
+            f"route add {overlay_ips[there]} dev {INTERFACE}",
         )
+
     ping = subprocess.run(
-        ["ping", "-n", "-c", "1", "-w", str(WITHIN), str(ours[1])], capture_output=True, text=True, check=False
+        ["ping", "-n", "-c", "1", "-w", str(WITHIN), str(overlay_ips[1])], capture_output=True, text=True, check=False
     )
     assert ping.returncode == 0, ping.stdout
     for here, there in ((0, 1), (1, 0)):
         (status,) = parse_peers(devices[here].read().peers, backend).values()
-        assert (keys[there], theirs[there]) == (status.public_key, status.endpoint)
+        assert (keys[there], lan_ips[there]) == (status.public_key, status.endpoint)
         assert min(status.last_handshake, status.rx_bytes, status.tx_bytes) > 0
-    assert not _list_losses_while_setting(devices[0], Peer(keys[1], theirs[1], ours[1], "node"))
+
+    assert not _list_losses_while_setting(devices[0], Peer(keys[1], lan_ips[1], overlay_ips[1], "node"))
 
 
 def _list_losses_while_setting(device: Device, peer: Peer) -> set[int]:
