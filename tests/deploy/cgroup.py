@@ -23,8 +23,8 @@ class Cgroup:
     """A new cgroup below that of this process. `path` is its directory in the unified hierarchy."""
 
     def __init__(self) -> None:
-        (own,) = re.findall(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
-        self._name = Path(own, f"machine-{secrets.token_hex(8)}")
+        (parent,) = re.findall(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
+        self._name = Path(parent, f"machine-{secrets.token_hex(8)}")
         is_hybrid = (ROOT / "unified").is_dir()
         self.path = (ROOT / "unified" if is_hybrid else ROOT) / self._name
         self.path.mkdir()

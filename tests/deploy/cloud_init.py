@@ -76,7 +76,7 @@ def make_image(factory: MachineFactory, directory: Path) -> None:
         "Dir::Cache::archives=.",
     )
     download = "install", "--yes", "--download-only", "--no-install-recommends", "cloud-init", "hostname"
-    subprocess.run(["apt-get", "-qq", *(f"-o={one}" for one in settings), *download], check=True)
+    subprocess.run(["apt-get", "-qq", *(f"-o={setting}" for setting in settings), *download], check=True)
     with factory.machine(packages) as machine:
         machine.run_ok("sh", "-ec", IMAGE, environment={"DEBIAN_FRONTEND": "noninteractive"})
         subprocess.run(["cp", "--archive", machine.layer()[0], directory / "layer"], check=True)

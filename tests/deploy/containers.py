@@ -78,12 +78,16 @@ rm -rf /etc/cni
 
 def cgroups() -> tuple[str, str]:
     """Return the cgroup hierarchies that a machine has to mount, and the runtime that works with them."""
-    lines = [line.split() for line in Path("/proc/cgroups").read_text().splitlines()[1:]]
+    controllers = [line.split()[0] for line in Path("/proc/cgroups").read_text().splitlines()[1:]]
     mounted = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
     if ["/sys/fs/cgroup", "cgroup2"] in [fields[1:3] for fields in mounted]:
         return "cgroup2", "crun"
-    used = {option for fields in mounted if fields[2] == "cgroup" for option in fields[3].split(",")}
-    return " ".join(fields[0] for fields in lines if fields[0] in used), "runc"
+
+    mount_options: set[str] = set()
+    for fields in mounted:
+        if fields[2] == "cgroup":
+            mount_options.update(fields[3].split(","))
+    return " ".join(name for name in controllers if name in mount_options), "runc"
 
 
 class PodmanMachine:

@@ -155,7 +155,8 @@ class Cluster:
         """Start a pod on a node, and a service for it with this name."""
         pod = Namespaces(POD, name)
         lab.routers.append(pod)  # so that it ends with the lab
-        address, port = f"10.42.{node.number}.{len(lab.routers) + 1}", f"pod{len(lab.routers)}"
+        address = f"10.42.{node.number}.{len(lab.routers) + 1}"
+        port = f"pod{len(lab.routers)}"
         node.inside.ip(
             f"link add {port} mtu 1450 type veth peer name eth0 mtu 1450 netns {pod.pid}",
             f"link set {port} master cni0 up",

@@ -24,7 +24,10 @@ class Port:
     """The port of a machine, as routers and clouds use it. Others reach the machine at `address`."""
 
     def __init__(self, lab: Lab, machine: Machine, name: str, number: int) -> None:
-        self.number, self.port, self.address, self.inside = number, f"port{number}", "", self
+        self.number = number
+        self.port = f"port{number}"
+        self.address = ""
+        self.inside = self
         self._machine = machine
         lab.lan.ip(
             f"link add name {self.port} type veth peer name eth0 netns {machine.pid}", f"link set {self.port} up"

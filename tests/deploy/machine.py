@@ -102,7 +102,9 @@ class Machine:
         *,
         disk: SmallDisk | None = None,
     ) -> None:
-        self._directory, self.layers, self.srv = directory, layers, srv
+        self._directory = directory
+        self.layers = layers
+        self.srv = srv
         self._log = (directory / "console").open("w")
         self._cgroup = Cgroup()
         self._outer = subprocess.Popen(
@@ -113,6 +115,7 @@ class Machine:
              *options, *(disk.bind_options if disk else ())],
             stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log,
         )  # fmt: skip
+
         self._first = 0
         try:
             if on_start is not None:
@@ -185,19 +188,22 @@ class Machine:
     def snapshot(self, *left_out: str) -> Snapshot:
         """Return the properties of every file on the disk: type and mode, owner and group, and a hash or the target of
         a link."""
-        root, found, pending = f"/proc/{self._first}/root", {}, [""]
+        root = f"/proc/{self._first}/root"
+        snapshot = {}
+        pending = [""]
+
         for directory in pending:
             for path in {f"{directory}/{name}" for name in os.listdir(root + directory)} - {*LEFT_OUT, *left_out}:
                 file = Path(root + path)
                 info = file.lstat()
-                found[path] = what = list[object]((stat.filemode(info.st_mode), info.st_uid, info.st_gid))
+                snapshot[path] = properties = list[object]((stat.filemode(info.st_mode), info.st_uid, info.st_gid))
                 if stat.S_ISDIR(info.st_mode):
                     pending.append(path)
                 elif stat.S_ISLNK(info.st_mode):
-                    what.append(os.readlink(file))
+                    properties.append(os.readlink(file))
                 elif stat.S_ISREG(info.st_mode):
-                    what.append(hashlib.sha256(file.read_bytes()).hexdigest())
-        return found
+                    properties.append(hashlib.sha256(file.read_bytes()).hexdigest())
+        return snapshot
 
     def shut_down(self) -> None:
         """Power the machine off in an orderly way, and wait until it is off."""

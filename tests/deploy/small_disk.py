@@ -24,12 +24,14 @@ class SmallDisk:
         command = ["unshare", "--mount", "--propagation=private", "sh", "-ec", _HOLD, str(place)]
         self._holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._holder.stdout is not None
-        self._place, self._device = place, Path(self._holder.stdout.readline().strip())
+        self._place = place
+        self._device = Path(self._holder.stdout.readline().strip())
         assert self._device.name.startswith("loop"), "cannot mount a file system from a loop device"
         self.files = Path(f"/proc/{self._holder.pid}/root{place}")
         self.enter = ("nsenter", f"--target={self._holder.pid}", "--mount", "--")
         self.bind_options = [f"--bind={place}{directory}:{directory}" for directory in directories]
-        subprocess.run(["cp", "--archive", *(f"{root}{one}" for one in directories), self.files], check=True)
+
+        subprocess.run(["cp", "--archive", *(f"{root}{path}" for path in directories), self.files], check=True)
         # Otherwise journald would free space whenever it runs out, and lose the log of a failed test.
         subprocess.run(["rm", "-rf", self.files / "var/log/journal"], check=True)
 

@@ -66,26 +66,44 @@ def test_pip_installs_the_owners_wheel_without_a_compiler(releases: Path, tmp_pa
     pip = [f"{tmp_path}/bin/pip", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "install", wheel if source == "release" else CHECKOUT / "dist/owner"], check=True)
     assert subprocess.check_output([tmp_path / "bin/wesher-owner", "--version"], text=True) == f"v{NOW}\n"
-    for platform in ("macosx_11_0_arm64", "macosx_11_0_x86_64", "manylinux2014_aarch64") * (source == "release"):
-        options = "--only-binary=:all:", f"--platform={platform}", "--python-version=3.12", f"--dest={tmp_path}"
-        subprocess.run([*pip, "download", *options, wheel], check=True)
+
+    if source == "release":
+        for platform in ("macosx_11_0_arm64", "macosx_11_0_x86_64", "manylinux2014_aarch64"):
+            options = "--only-binary=:all:", f"--platform={platform}", "--python-version=3.12", f"--dest={tmp_path}"
+            subprocess.run([*pip, "download", *options, wheel], check=True)
+
+
+def read_bundled_files(script: bytes) -> dict[str, bytes]:
+    """Return the contents of the files in the archive at the end of a release's script, by name."""
+    files = {}
+    with tarfile.open(fileobj=io.BytesIO(script.partition(b"\n#archive\n")[2])) as archive:
+        for member in archive:
+            file = archive.extractfile(member)
+            if file:
+                files[member.name] = file.read()
+    return files
+
+
+def collect_package_contents(inputs: Path, packages: dict[str, str]) -> set[bytes]:
+    """Return the contents of all files of these packages, except Go's."""
+    contents: set[bytes] = set()
+    for path in inputs.iterdir():
+        separator = "_" if path.suffix == ".deb" else "-"
+        package = path.name.split(separator)[0]
+        if package in packages and not path.name.startswith("golang-"):
+            contents.update(read_contents(path))
+    return contents
 
 
 def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: MachineFactory, releases: Path) -> None:
     script = (releases / RUN.locate(NOW).removeprefix("/srv/")).read_bytes()
-    with tarfile.open(fileobj=io.BytesIO(script.partition(b"\n#archive\n")[2])) as archive:
-        files = {one.name: file.read() for one in archive if (file := archive.extractfile(one))}
+    files = read_bundled_files(script)
     packages = {line.split()[0]: line.split()[2] for line in files["./licenses/PACKAGES"].decode().splitlines()}
     for source in packages.values():
         assert len(files[f"./licenses/{source}"]) > 500, source
     assert any(name.startswith("golang-") for name in packages)
 
-    known = {
-        content
-        for path in (get_inputs(factory) / ARCHITECTURE).iterdir()
-        if path.name.split("_" if path.suffix == ".deb" else "-")[0] in packages and not path.name.startswith("golang-")
-        for content in read_contents(path)
-    }
+    known = collect_package_contents(get_inputs(factory) / ARCHITECTURE, packages)
     foreign = {name for name in files if name.count("/") > 1 and not name.startswith(OWN_FILES)}
     unknown = {name for name in foreign if files[name] not in known and not name.endswith(".pyc")}
     assert unknown == {"./bin/python", "./bin/wireguard-go", "./bin/python._pth"}  # changed or made by the build

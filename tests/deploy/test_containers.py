@@ -781,15 +781,17 @@ def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int]
     def create(machine: PodmanMachine) -> None:
         options = [f"--env={name}={value}" for name, value in variables[machine].items()]
         start_helper(machine, forms[machine], "--volume=keys:/var/lib/wesher-priv", *options)
-        start_agent(machine, *options, command=("--join", first.node.address) if machine is second else ())
+        contact = ("--join", first.node.address) if machine is second else ()
+        start_agent(machine, *options, command=contact)
 
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "mesh.toml")
         for machine in pair:
             start_wireguard(machine, forms[machine].user)
             create(machine)
-        file.write_text("".join(f'[{one.node.name}]\nssh = "{one.node.name}"\npodman = "agent"\n' for one in pair))
-        entrances = {one.node.name: one.node.inside.enter("env", "TMPDIR=/tmp") for one in pair}
+        nodes = (first.node, second.node)
+        file.write_text("".join(f'[{node.name}]\nssh = "{node.name}"\npodman = "agent"\n' for node in nodes))
+        entrances = {node.name: node.inside.enter("env", "TMPDIR=/tmp") for node in nodes}
         environment = make_environment(Path(directory), entrances)
         await_mesh(*pair)
 
@@ -801,7 +803,9 @@ def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int]
             assert session.status == 1
             for machine in pair:
                 (line,) = re.findall(rf"(?m)^.*{machine.node.name}.*: .* with (WESHER_.*)", session.screen)
-                variables[machine] |= dict(word.split("=", 1) for word in shlex.split(line))
+                for word in shlex.split(line):
+                    name, value = word.split("=", 1)
+                    variables[machine][name] = value
                 machine.podman("stop", "helper")
                 machine.podman("rm", "--force", "helper", "agent", "wireguard-go")
                 start_wireguard(machine, forms[machine].user)

@@ -67,6 +67,10 @@ def never_answering(source: Machine, address: str) -> Iterator[None]:
     assert {*source.run_ok("cat", "/run/knock").split()} == {"closed"}
 
 
+def runs_later_release(machine: Machine) -> bool:
+    return str(status(machine)["version"]).startswith(LATER)
+
+
 def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noqa: F811
     site = make_site([], ("db1", "web1", "laptop1"))
     db1, web1, laptop1 = site.servers.values()
@@ -82,7 +86,8 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
     secrets = "SSH_KEY=$(cat .ssh/id_ed25519) SSH_CONFIG=$(cat .ssh/config) KNOWN_HOSTS=$(cat .ssh/known_hosts)"
     secrets += "; rm .ssh/id_ed25519 .ssh/config .ssh/known_hosts"
     assert run_in_ci(site, f"{secrets}\n{list_commands('apply')[-1]}wesher-owner plan") == 0
-    assert [connects(web1, "db1", port) for port in (5432, 6000)] == [True, False]
+    assert connects(web1, "db1", 5432)
+    assert not connects(web1, "db1", 6000)
     assert "5432" not in web1.run_ok("cat", "/etc/default/wesher")
     assert site.follow(pages.MANAGE.find("wesher-owner apply\n")).asked == []
     assert re.search(r"5432 +web\* +web1\n", site.follow(pages.MANAGE.find("wesher-owner access")).screen)
@@ -124,19 +129,21 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
 
     site.follow(f"mkdir Downloads; cp {RUN.locate(LATER)} Downloads; wesher-owner trust")
     site.follow(pages.MANAGE.find("wesher-owner upgrade"))
-    assert [str(status(one)["version"]).startswith(LATER) for one in (db1, web1, laptop1)] == [True, True, False]
+    assert [runs_later_release(machine) for machine in (db1, web1, laptop1)] == [True, True, False]
 
     assert site.type(f"{pages.OWNER.find('wesher-owner owners remove').strip()} --yes").status == 1, "laptop1"
     site.follow(*re.findall(r"wesher-owner approve .*", laptop1.run_ok("wesher", "status")))
     paste_fix(laptop1, site.follow(pages.OWNER.find("wesher-owner owners remove")).screen)
     until(lambda: " matching\n" in site.follow("wesher-owner access laptop1").screen, 30, "the laptop is back")
-    assert all(pings(db1, name) for name in ("shop1", "laptop1"))
+    assert pings(db1, "shop1")
+    assert pings(db1, "laptop1")
     refused = site.type(BOB + "wesher-owner revoke shop1")
     assert (refused.status, refused.asked) == (1, [])
 
     site.follow("wesher-owner owners replace")
     members = json.loads(db1.run_ok("wesher", "members", "--json"))["members"]
-    assert {one["name"]: one["state"] for one in members}.get("web1", "revoked") == "revoked"
+    states = {member["name"]: member["state"] for member in members}
+    assert states.get("web1", "revoked") == "revoked"
 
 
 def test_a_rebuilt_node_has_its_rules_and_its_address_before_its_first_tunnel(make_site: MakeSite) -> None:  # noqa: F811
