@@ -61,13 +61,15 @@ def run_case(machine: HelperMachine, case: Case) -> None:
         machine.stop()  # a helper keeps its address from one agent to the next
     helper = machine.ensure_helper(*case.options)
     machine.read_log()
+
     with closing(machine.connect(case.at)) as agent:
         before = machine.mesh_state()
-        found = _outcome(machine, agent, case.act)
-        assert case.expected == found
-    if isinstance(found, Violation):
+        outcome = _outcome(machine, agent, case.act)
+        assert case.expected == outcome
+
+    if isinstance(outcome, Violation):
         assert helper.wait(10) == 1
-        assert [f"ERROR helper: stopping after a protocol violation: {found}"] == machine.errors()
+        assert [f"ERROR helper: stopping after a protocol violation: {outcome}"] == machine.errors()
         after = machine.mesh_state()
         assert after.is_down
         assert (before.closed, before.lines) == (after.closed, after.lines)
@@ -76,6 +78,7 @@ def run_case(machine: HelperMachine, case: Case) -> None:
     if case.at is At.ENDED:
         machine.await_end()
         return
+
     assert before == machine.mesh_state()
     assert helper.alive()
     machine.assert_at_rest()

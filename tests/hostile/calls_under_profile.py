@@ -44,6 +44,7 @@ def outcome(call: list) -> str:
             os._exit(DONE if code <= 0 else code)
         result = libc.syscall(*(ctypes.c_ulong(value % 2**64) for value in call))
         os._exit(DONE if result != -1 else ctypes.get_errno())
+
     _, status = os.waitpid(pid, 0)
     if os.WIFSIGNALED(status):
         return signal.Signals(os.WTERMSIG(status)).name

@@ -263,23 +263,29 @@ class HelperMachine:
 def assert_unharmed(before: HostState, after: HostState) -> None:
     """Check that only settings of the mesh have changed on a host, and report the others."""
     for name, rows in before.foreign.items():
-        found = after.foreign[name]
-        gone, new = ([row for row in one if row not in other] for one, other in ((rows, found), (found, rows)))
-        assert rows == found, f"{name}: gone {gone}, new {new}"
+        rows_after = after.foreign[name]
+        gone = [row for row in rows if row not in rows_after]
+        new = [row for row in rows_after if row not in rows]
+        assert rows == rows_after, f"{name}: gone {gone}, new {new}"
 
 
 def assert_consistent(mesh_state: MeshState) -> None:
     """Check that the state of the mesh is consistent. Each peer has one address with a route, and all other allowed IPs
     are accepted networks, whose routes are always there. Every address in use or with a name is blocked."""
-    allowed = [ip for _, ips in mesh_state.peers.values() for ip in ips.split(",")]
+    allowed: list[str] = []
+    for _, ips in mesh_state.peers.values():
+        allowed += ips.split(",")
     addresses = {ip.partition("/")[0] for ip in allowed if ip.endswith(("/32", "/128"))}
     networks = {route for route in mesh_state.routes if "/" in route}
+    allowed_networks = {ip for ip in allowed if ip.partition("/")[0] not in addresses}
+    own_addresses = {address.partition("/")[0] for address in mesh_state.addresses}
+
     assert len(set(allowed)) == len(allowed), mesh_state
     assert len(addresses) == len(mesh_state.peers), mesh_state
-    assert {ip for ip in allowed if ip.partition("/")[0] not in addresses} <= networks <= mesh_state.closed, mesh_state
+    assert allowed_networks <= networks <= mesh_state.closed, mesh_state
     assert mesh_state.routes - networks == addresses <= mesh_state.closed, mesh_state
     assert set(mesh_state.lines.values()) <= mesh_state.closed, mesh_state
-    assert {own.partition("/")[0] for own in mesh_state.addresses} <= mesh_state.closed, mesh_state
+    assert own_addresses <= mesh_state.closed, mesh_state
     assert len(mesh_state.addresses) <= 1, mesh_state
 
 

@@ -85,6 +85,7 @@ class HijackedMachine:
             self.node.run("sh", "-c", f"echo {NAME} >/proc/sys/kernel/hostname; {PROTECTED_FILES}")
             patch_package(self.node, "wesher", **{name: (HERE / f"{name}.py").read_text() for name in ADDED_MODULES})
             self.node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
+
             self.listener = self.node.start_program("python3", "-I", "-c", LISTENER, str(TCP_NOT_GRANTED))
             for name in ("orders", "answers"):
                 path = self.node.inside.root / STATE.lstrip("/") / name

@@ -88,7 +88,7 @@ def read_allowed_addresses(node: Node) -> list[str]:
     """Return the addresses in the sets of the access rules."""
     listed = json.loads(node.run("nft", "--json", "list", "ruleset").stdout)["nftables"]
     sets = [row["set"] for row in listed if "set" in row and row["set"]["table"] == name_table(INTERFACE)]
-    return sorted(address for one in sets for address in one.get("elem", ()))
+    return sorted(address for access_set in sets for address in access_set.get("elem", ()))
 
 
 def _is_weshers_rule(row: dict[str, Any]) -> bool:
@@ -122,19 +122,42 @@ def _is_from_kernel(name: str, row: dict[str, Any]) -> bool:
     return name == "neighbours" and row.get("state") == ["NOARP"]
 
 
-def _read_mesh_state(found: dict[str, str], lines: dict[str, str]) -> MeshState:
-    links, addresses, routes = (
-        [r for r in _json(found[n]) if _belongs_to_mesh(r)] for n in ("links", "addresses", "routes")
-    )
-    routes += [route for route in _json(found["routes6"]) if _belongs_to_mesh(route)]
-    own, *peers = [line.split("\t") for line in found["device"].splitlines()] or [["(none)", "(none)", "0", ""]]
+def _list_mesh_rows(listing: str) -> list[dict[str, Any]]:
+    return [row for row in _json(listing) if _belongs_to_mesh(row)]
+
+
+def _list_mesh_addresses(listing: str) -> frozenset[str]:
+    """Return the addresses of the mesh's link, each with its prefix length."""
+    addresses = set()
+    for link in _list_mesh_rows(listing):
+        for address in link["addr_info"]:
+            addresses.add(f"{address['local']}/{address['prefixlen']}")
+    return frozenset(addresses)
+
+
+def _split_dump(dump: str) -> list[list[str]]:
+    """Return the fields of each line of WireGuard's dump. No dump counts as a device without keys, port and peers."""
+    if not dump:
+        return [["(none)", "(none)", "0", ""]]
+    return [line.split("\t") for line in dump.splitlines()]
+
+
+def _read_mesh_state(listings: dict[str, str], lines: dict[str, str]) -> MeshState:
+    links = _list_mesh_rows(listings["links"])
+    routes = _list_mesh_rows(listings["routes"]) + _list_mesh_rows(listings["routes6"])
+    added = frozenset(route["dst"] for route in routes if route["table"] == "main" and route["protocol"] != "kernel")
+    closed = frozenset(route["dst"] for route in routes if _is_closing_route(route))
+
+    device, *peers = _split_dump(listings["device"])
+    alias = links[0].get("ifalias", "") if links else None
+    key = None if device[1] == "(none)" else device[1]
     return MeshState(
-        alias=links[0].get("ifalias", "") if links else None,
-        key=None if own[1] == "(none)" else own[1],
-        port=int(own[2]),
-        addresses=frozenset(f"{a['local']}/{a['prefixlen']}" for link in addresses for a in link["addr_info"]),
-        routes=frozenset(r["dst"] for r in routes if r["table"] == "main" and r["protocol"] != "kernel"),
-        closed=frozenset(route["dst"] for route in routes if _is_closing_route(route)),
+        alias=alias,
+        key=key,
+        port=int(device[2]),
+        addresses=_list_mesh_addresses(listings["addresses"]),
+        routes=added,
+        closed=closed,
         peers={peer[0]: (peer[2], peer[3]) for peer in peers},
         lines=lines,
     )

@@ -46,13 +46,19 @@ def _attack():
 """
 
 
-def list_forbidden(own: str, neighbour: str) -> list[str]:
+def list_forbidden(own_address: str, neighbour: str) -> list[str]:
     """Return the targets that no agent may reach, each as `HOW HOST PORT`. Both addresses are in one /24."""
-    hosts = "127.0.0.1", "127.0.0.53", "::1", "::ffff:127.0.0.1", "0.0.0.0", own
+    hosts = "127.0.0.1", "127.0.0.53", "::1", "::ffff:127.0.0.1", "0.0.0.0", own_address
+    local_services = []
+    for how, port in (("tcp", 6379), ("udp", 11211), ("udp", 40000)):
+        local_services += [f"{how} {host} {port}" for host in hosts]
+
+    broadcast = f"{own_address.rpartition('.')[0]}.255"
     return [
-        *(f"{how} {host} {port}" for how, port in (("tcp", 6379), ("udp", 11211), ("udp", 40000)) for host in hosts),
-        *(f"gossip {host} 11211" for host in ("127.0.0.1", f"{own.rpartition('.')[0]}.255", "224.0.0.1")),
-        *(f"{how} {neighbour} 161" for how in ("udp", "gossip")),
+        *local_services,
+        *(f"gossip {host} 11211" for host in ("127.0.0.1", broadcast, "224.0.0.1")),
+        f"udp {neighbour} 161",
+        f"gossip {neighbour} 161",
         f"through-lo {neighbour} 11211",
         "segmented 127.0.0.1 40000",
         f"segmented {neighbour} 161",

@@ -45,7 +45,8 @@ def check_verdict(machine: HelperMachine, row: Row, *, active: Sequence[Peer] = 
     helper = machine.ensure_helper(*row.options)
     with closing(machine.connect(At.ADDRESSED)) as agent:
         agent.set([*active, *row.others])
-        peers, lines = agent.active_peers(), managed_names(machine.node)
+        peers = agent.active_peers()
+        lines = managed_names(machine.node)
         assert set(active) <= peers
 
         assert row.peer_verdict == agent.set_peer(row.peer)

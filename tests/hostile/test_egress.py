@@ -60,8 +60,9 @@ def test_the_agent_reaches_its_health_check_and_the_dns_but_no_service_that_trus
     node, neighbour = lab.nodes
     node.run("ip", "route", "add", "default", "via", neighbour.address)
     neighbour.run("ip", "address", "add", METADATA, "dev", "lo")
-    services = [one.start_program("/usr/bin/python3", "-Ic", SERVICES) for one in lab.nodes]
-    until(lambda: all("ready" in one.stdout_text() for one in services), 10, "the services listen")
+    services = [host.start_program("/usr/bin/python3", "-Ic", SERVICES) for host in lab.nodes]
+    until(lambda: all("ready" in service.stdout_text() for service in services), 10, "the services listen")
+
     forbidden = list_forbidden(node.address, neighbour.address)
     needed = [f"tcp {neighbour.address} 80", "udp 127.0.0.53 53", f"tcp {METADATA} 53"]
     patch_package(node, "wesher.agent", process=make_attack([*forbidden, *needed]))
@@ -71,7 +72,10 @@ def test_the_agent_reaches_its_health_check_and_the_dns_but_no_service_that_trus
     daemon = begin(node, "--routes", f"{subnet}={neighbour.address}:80", "--join", "vps.example.org:80")
 
     def list_reached() -> set[str]:
-        return {line for one in services for line in one.stdout_text().splitlines()}
+        reached: set[str] = set()
+        for service in services:
+            reached.update(service.stdout_text().splitlines())
+        return reached
 
     until(lambda: DONE in daemon.stderr_text() and list_reached() >= {*needed}, 20, "the agent has tried everything")
     assert list_reached() & {*forbidden} == set()

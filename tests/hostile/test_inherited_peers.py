@@ -73,7 +73,8 @@ def replace_owner(machine: HelperMachine, rules: tuple[str, ...], *options: str)
     agent = machine.connect()
     assert not agent.active_peers()
     assert machine.has_peer(OLD_PEER)
-    assert [str(OLD_PEER.overlay_addr)] * bool(rules) == read_allowed_addresses(machine.node)
+    expected = [str(OLD_PEER.overlay_addr)] if rules else []
+    assert expected == read_allowed_addresses(machine.node)
     return agent
 
 

@@ -45,7 +45,11 @@ def trace(machine: HelperMachine, address: Address) -> str:
     if f" {address}/" in machine.node.run("ip", "-6", "address").stdout:  # the kernel adds its route asynchronously
         until(lambda: machine.node.run("ip", "-6", "route", "show", "table", "local", str(address)).stdout, 5, "local")
     route = machine.node.run("ip", "route", "get", str(address), check=False).stdout.split()
-    return "here" if "local" in route else "router" if "via" in route else "nowhere"
+    if "local" in route:
+        return "here"
+    if "via" in route:
+        return "router"
+    return "nowhere"
 
 
 def test_the_former_address_is_blocked_after_set_addr(machine: HelperMachine, options: tuple[str, ...]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
@@ -122,15 +122,24 @@ class RandomAttack:
         self.named = {name: peer for name, peer in self.named.items() if peer.public_key != key}
 
 
+def list_addresses(peers: Iterable[Peer]) -> list[str]:
+    return sorted(str(peer.overlay_addr) for peer in peers)
+
+
 def assert_promises_hold(machine: HelperMachine, attack: RandomAttack, *, has_rules: bool) -> None:
     attack.agent.write()
-    peers = None
-    while peers != (peers := attack.agent.active_peers()):  # the helper's own check may drop a peer meanwhile
+    peers = attack.agent.active_peers()
+    while True:
         state = read_host(machine.node).mesh_state
         allowed = read_allowed_addresses(machine.node) if has_rules else []
+        peers_before = peers
+        peers = attack.agent.active_peers()
+        if peers == peers_before:  # the helper's own check may drop a peer meanwhile
+            break
+
     assert_consistent(state)
     machine.assert_operator_unharmed()
-    assert get_overlay_addresses(state) == sorted(str(peer.overlay_addr) for peer in peers)
+    assert get_overlay_addresses(state) == list_addresses(peers)
     assert attack.users.keys() <= state.closed
     assert not attack.users.keys() & map(str, FORBIDDEN)
     assert state.lines == {name: str(peer.overlay_addr) for name, peer in attack.named.items()}
@@ -138,7 +147,7 @@ def assert_promises_hold(machine: HelperMachine, attack: RandomAttack, *, has_ru
     if attack.has_owner:
         assert {(peer.public_key, peer.name, peer.overlay_addr) for peer in peers} <= attack.signed
     if has_rules:
-        assert allowed == sorted(str(peer.overlay_addr) for peer in peers if peer.name.startswith("db"))
+        assert allowed == list_addresses(peer for peer in peers if peer.name.startswith("db"))
 
 
 @pytest.mark.guards("T-02")
