@@ -99,11 +99,14 @@ class GoPeer:
         self._has_new_event = threading.Condition()
         self._numbers = itertools.count(1)
         self._allow = tuple(allow)
+
         flags = {"name": name, "bind": address, "port": port, "key": base64.b64encode(key).decode()}
-        flags |= {"join": ",".join(join)} if join else {}
+        if join:
+            flags["join"] = ",".join(join)
         argv = [str(build.gopeer()), f"-preset={preset}"]
         argv += [f"-{flag}={value}" for flag, value in (flags | _announced(self.meta)).items()]
         argv += [f"-{setting.replace('_', '-')}={_flag(setting, value)}" for setting, value in settings.items()]
+
         self._watched = WatchedProgram(argv, node, self._on_line)
         try:
             ready = self.await_event("ready", 20)

@@ -131,7 +131,8 @@ class LivelyCluster:
 
 
 def make_alive(member: dict[str, str]) -> Alive:
-    address, meta = ip_address(member["address"]).packed, bytes.fromhex(member["meta"])
+    address = ip_address(member["address"]).packed
+    meta = bytes.fromhex(member["meta"])
     return Alive(seconds_since_2020(), member["name"], address, PORT, meta, VSN)
 
 
@@ -150,12 +151,12 @@ async def main() -> None:
     asyncio.get_running_loop().set_exception_handler(die)
     plan = json.loads(Path(sys.argv[1]).read_text())
     is_lively = plan["orders"] is not None
-    own = ip_address(plan["address"])
+    address = ip_address(plan["address"])
     keyring = Keyring([bytes.fromhex(plan["key"])])
     node = (ManyMembers if is_lively else Node)(
         replace(SwimConfig.wan(), probe_interval=3600.0, push_pull_interval=3600.0, max_members=10_000),
         keyring,
-        Identity(plan["name"], own.packed, PORT),
+        Identity(plan["name"], address.packed, PORT),
         meta=bytes.fromhex(plan["meta"]),
         incarnation=seconds_since_2020(),
         now=monotonic(),
@@ -163,16 +164,18 @@ async def main() -> None:
         rng=Random(secrets.randbits(64)),
         nonce=lambda: secrets.token_bytes(12),
     )
+
     for member in plan["members"]:
         packet = encrypt_packet([encode(make_alive(member))], keyring, secrets.token_bytes(12))
-        node.receive_datagram(packet, Endpoint(own, PORT), monotonic())
+        node.receive_datagram(packet, Endpoint(address, PORT), monotonic())
     node.drain_events()
+
     if is_lively:
         for member in plan["members"]:  # in a real mesh, these joins are old news
             node._outbox.broadcasts.drop(member["name"])
         start_task(LivelyCluster(node).serve(plan["orders"]))
     else:
-        await GossipTransport(node, *bind(own, PORT), lambda _: None).start()
+        await GossipTransport(node, *bind(address, PORT), lambda _: None).start()
     await asyncio.Event().wait()
 
 

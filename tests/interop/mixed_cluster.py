@@ -56,8 +56,8 @@ class Device:
 
 def device(node: Node) -> Device:
     """Return the node's overlay device. Raise AssertionError if there is none."""
-    own, *others = (line.split("\t") for line in node.run("wg", "show", INTERFACE, "dump").stdout.splitlines())
-    return Device(own[1], frozenset(Peer(fields[0], fields[2], fields[3]) for fields in others))
+    interface, *peers = (line.split("\t") for line in node.run("wg", "show", INTERFACE, "dump").stdout.splitlines())
+    return Device(interface[1], frozenset(Peer(fields[0], fields[2], fields[3]) for fields in peers))
 
 
 def overlay(name: str) -> str:
@@ -122,14 +122,12 @@ class MixedCluster:
         wide: it listens on every address, and announces its address in 16 bytes.
         again: it has run before with the same name.
         """
+        address = "0.0.0.0" if wide else node.address
+        meta = WesherMeta.of(node.name, self.shape)
+        contacts = [join.address] if join else []
+        allowed_lines = RESTART_LINES if again else ()
         peer = self.go_peers.start(
-            node.name,
-            "0.0.0.0" if wide else node.address,
-            node=node,
-            meta=WesherMeta.of(node.name, self.shape),
-            join=[join.address] if join else [],
-            allow=RESTART_LINES if again else (),
-            **timings,
+            node.name, address, node=node, meta=meta, join=contacts, allow=allowed_lines, **timings
         )
         self.running[node.name] = peer
         if join is not None:
@@ -202,14 +200,21 @@ class MixedCluster:
         keys = {name: found.public_key for name, found in devices.items()}
         keys |= {peer.name: self._announced(peer).public_key for peer in self.go}
         assert keys.keys() == self.running.keys()
+
         for node in self.python:
-            others = [self.node(name) for name in keys if name != node.name]
-            wanted = {Peer(keys[o.name], f"{o.address}:51820", f"{overlay(o.name)}/32") for o in others}
-            assert devices[node.name].peers == wanted, f"{node.name}: peers {devices[node.name].peers ^ wanted} differ"
-            names = (keys.keys() | self._former) - {node.name}
-            assert managed_names(node) == {name: overlay(name) for name in names}, f"{node.name}: names"
+            self._assert_peers_and_names(node, devices[node.name].peers, keys)
         for peer in self.go:
             self._assert_go_reads(peer, keys)
+
+    def _assert_peers_and_names(self, node: Node, peers: frozenset[Peer], keys: dict[str, str]) -> None:
+        """Check a wesher node's `peers` and its hosts file. `keys` has the public key of each running node."""
+        other_nodes = [self.node(name) for name in keys if name != node.name]
+        wanted = {
+            Peer(keys[other.name], f"{other.address}:51820", f"{overlay(other.name)}/32") for other in other_nodes
+        }
+        assert peers == wanted, f"{node.name}: peers {peers ^ wanted} differ"
+        names = (keys.keys() | self._former) - {node.name}
+        assert managed_names(node) == {name: overlay(name) for name in names}, f"{node.name}: names"
 
     def await_whole(self, within: float, what: str) -> float:
         """Wait until `assert_whole` raises no error, and return the seconds."""

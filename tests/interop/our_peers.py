@@ -283,7 +283,9 @@ class OurNode:
         cut = set(others)
 
         def act() -> None:
-            self.cable.cut, self.cable.no_streams, self.cable.refuses_streams = cut, cut, bool(cut)
+            self.cable.cut = cut
+            self.cable.no_streams = cut
+            self.cable.refuses_streams = bool(cut)
 
         self._loop.do(act)
 
@@ -374,6 +376,7 @@ class RawPeer:
         """The layers around the messages that it has received, such as encryption and compression."""
         self.exchanges: list[StreamMessage] = []
         """The messages that arrived over streams of other nodes."""
+
         self._udp, self._tcp = bind(self.at.ip, self.at.port)
         self._udp.settimeout(0.02)
         self._tcp.settimeout(0.02)

@@ -46,10 +46,12 @@ class Serf:
         self._rpc = f"{address}:{port + 1}"
         self.log: list[str] = []
         """The lines that it has written. serf writes its log to the standard output."""
+
         argv = ["serf", "agent", f"-node={name}", f"-bind={address}:{port}", f"-rpc-addr={self._rpc}"]
         argv += [f"-encrypt={base64.b64encode(key).decode()}", f"-profile={profile}", "-log-level=debug"]
         argv += [f"-join={endpoint}" for endpoint in join]
         argv += [f"-tag={tag}={value}" for tag, value in (tags or {}).items()]
+
         self._watched = WatchedProgram(argv, None, self.log.append)
         try:
             until(lambda: self.has_written(UP) or not self._watched.alive(), 20, f"serf {name} is up")

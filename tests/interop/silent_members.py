@@ -58,11 +58,11 @@ def make_silent_members(count: int) -> list[SilentMember]:
 
 def announce(node: Node, members: list[SilentMember]) -> SilentMember:
     """Have the node announce the members. Return the node's own entry."""
-    own = SilentMember(node.name, node.address)
-    start_announcer(node, own, members)
+    own_entry = SilentMember(node.name, node.address)
+    start_announcer(node, own_entry, members)
     listening = ("sh", "-c", "ss -Htln 'sport = 7946' | grep -q .")
     until(lambda: node.run(*listening, check=False).returncode == 0, 20, f"{len(members)} members are announced")
-    return own
+    return own_entry
 
 
 def start_announcer(node: Node, own: SilentMember, members: list[SilentMember], orders: str | None = None) -> Daemon:

@@ -113,15 +113,17 @@ def test_the_profile_mesh_works_in_a_cluster_of_go_nodes(cluster: LocalCluster) 
         silent.exchange(at(peer), silent.entry())
 
     def unanswered(go_at: Endpoint) -> set[int]:
-        return {ping.seq_no for ping in ours.sent_messages(Ping, go_at)} - {
-            ack.seq_no for ack in ours.received_messages(Ack, go_at)
-        }
+        pinged = {ping.seq_no for ping in ours.sent_messages(Ping, go_at)}
+        acked = {ack.seq_no for ack in ours.received_messages(Ack, go_at)}
+        return pinged - acked
 
     for go in gos:
         until(lambda: len(ours.sent_messages(Ping, at(go))) >= 8, 20, f"we pinged {go.name} eight times")  # noqa: B023
         until(lambda: len(unanswered(at(go))) <= 1, 5, f"{go.name} acked all but perhaps the last")  # noqa: B023
     cluster.until_state([ours, *gos], "silent", NodeState.DEAD, within=20)
-    assert all("leave" not in events_about(peer, go.name) for peer in (ours, *gos) for go in gos)
+    for peer in (ours, *gos):
+        for go in gos:
+            assert "leave" not in events_about(peer, go.name)
 
 
 @pytest.mark.guards("C-18")

@@ -59,7 +59,8 @@ def test_a_go_node_that_is_dialled_while_it_restarts_notices_our_node(
     ours, theirs = make_lab(2).nodes
     peers.allow("Refuting a|Failed to send indirect ping")  # it has restarted, and has no tunnels
     go = peers.start(theirs.name, theirs.address, node=theirs)
-    start(ours, *("--join", theirs.address) * is_contact)
+    options = ("--join", theirs.address) if is_contact else ()
+    start(ours, *options)
     until(lambda: status(ours), 10, "our node is up")
     go.join(ours.address)
     go.await_event("join", name=ours.name)
@@ -82,13 +83,15 @@ def test_a_hidden_node_reopens_its_tunnel_and_never_roams_into_it(
 ) -> None:
     """The Go node's endpoint for a hidden node is that node's overlay address. So the handshake initiation that its
     datagram causes waits inside the tunnel, and arrives as soon as our node has reopened it."""
-    public, laptop, theirs = (lab := make_lab(3)).nodes
+    lab = make_lab(3)
+    public, laptop, theirs = lab.nodes
     make_public(public)
     make_public(theirs)
     Router(lab, [laptop])
     start(public)
     start(laptop, "--join", public.address)
     until(lambda: status(laptop)["node"]["hidden"] and laptop.ping(public.name), 10, "the laptop is in the mesh")
+
     meta = give_tunnels(theirs, laptop)
     theirs.write(DEVICE_FILE, theirs.read(DEVICE_FILE).replace(laptop.address.encode(), overlay(laptop.name).encode()))
     peers.allow(UNREACHABLE_IN_TUNNEL)

@@ -34,19 +34,24 @@ def test_a_go_node_and_a_wesher_node_can_each_join_through_the_other(cluster: Lo
 def test_gossip_of_a_go_node_arrives_in_all_its_layers_without_a_full_exchange(cluster: LocalCluster) -> None:
     """The node that has just joined also receives messages about itself."""
     generous = {"gossip_nodes": 10, "retransmit_mult": 20, **GOSSIP_ONLY}
-    go, ours = cluster.start_go("go", **generous), cluster.start_ours("ours", config=replace(QUICK, **GOSSIP_ONLY))
+    go = cluster.start_go("go", **generous)
+    ours = cluster.start_ours("ours", config=replace(QUICK, **GOSSIP_ONLY))
     join(ours, go)
     raws = [cluster.start_raw(f"raw{number}") for number in range(6)]
     raws[0].exchange(at(go), *(raw.entry(meta=b"m" * 100) for raw in raws))
 
+    def has_heard_of_itself() -> bool:
+        return "ours" in {news.node for news in ours.received_messages(Alive)}
+
+    def have_seen_all_layers() -> bool:
+        seen: set[str] = set()
+        for raw in raws:
+            seen |= raw.layers
+        return {"encrypt", "hasCrc", "compress", "compound"} <= seen
+
     cluster.until_they_know([go, ours], {"go", "ours", *(raw.name for raw in raws)})
-    until(
-        lambda: "ours" in {news.node for news in ours.received_messages(Alive)},
-        10,
-        "the wesher node receives a message about itself",
-    )
-    layers = {"encrypt", "hasCrc", "compress", "compound"}
-    until(lambda: layers <= set().union(*(raw.layers for raw in raws)), 10, "all layers have been seen")
+    until(has_heard_of_itself, 10, "the wesher node receives a message about itself")
+    until(have_seen_all_layers, 10, "all layers have been seen")
 
 
 @pytest.mark.parametrize("joiner", BOTH)

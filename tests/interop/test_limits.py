@@ -120,11 +120,9 @@ def test_a_go_node_and_a_wesher_node_can_each_join_a_large_cluster(cluster: Loca
 @pytest.mark.guards("C-21")
 def test_no_packet_of_wesher_is_longer_than_memberlists_limit(cluster: LocalCluster) -> None:
     """The node has much to send: messages about 60 members, and its own pings and acks."""
-    gos, ours, raw = (
-        [cluster.start_go(f"go{number}") for number in range(5)],
-        cluster.start_ours("ours"),
-        cluster.start_raw("raw"),
-    )
+    gos = [cluster.start_go(f"go{number}") for number in range(5)]
+    ours = cluster.start_ours("ours")
+    raw = cluster.start_raw("raw")
     for go in gos:
         join(go, ours)
     cluster.peers.allow("Failed fallback ping|other probes failed|Push/Pull with m")
@@ -133,9 +131,15 @@ def test_no_packet_of_wesher_is_longer_than_memberlists_limit(cluster: LocalClus
     def sent() -> list[tuple[int, Endpoint]]:
         return [(len(datagram.data), datagram.other) for datagram in list(ours.cable.datagrams) if datagram.sent]
 
-    full = UDP_BUFFER_SIZE - 200
-    until(lambda: any(size > full and to in map(at, gos) for size, to in sent()), 20, "a full packet goes to Go")
-    until(lambda: any(len(go.members()) > 10 for go in gos), 20, "Go reads it")
+    def has_sent_full_packet_to_go() -> bool:
+        full = UDP_BUFFER_SIZE - 200
+        return any(size > full and to in map(at, gos) for size, to in sent())
+
+    def has_go_learned_members() -> bool:
+        return any(len(go.members()) > 10 for go in gos)
+
+    until(has_sent_full_packet_to_go, 20, "a full packet goes to Go")
+    until(has_go_learned_members, 20, "Go reads it")
     assert max(size for size, _ in sent()) <= UDP_BUFFER_SIZE
 
 
@@ -151,18 +155,19 @@ def test_a_mixed_cluster_can_have_more_than_32_nodes(cluster: LocalCluster) -> N
     for peer in (*gos[1:], *ours):
         join(peer, gos[0])
     cluster.until_all_know(*gos, *ours, within=30)
-    full = len(ours[0].events)
+    events_before = len(ours[0].events)
 
     gos[7].announce(b"changed")
     ours[7].update_meta(b"changed too")
     cluster.until_all_know(*gos, *ours, within=30)
     ours[3].leave()
     gos[3].leave()
-    rest = [peer for peer in (*gos, *ours) if peer not in (ours[3], gos[3])]
-    cluster.until_all_know(*rest, within=30)
+    remaining_peers = [peer for peer in (*gos, *ours) if peer not in (ours[3], gos[3])]
+    cluster.until_all_know(*remaining_peers, within=30)
 
     def times() -> list[float]:
-        return [when for when, event in ours[0].history[full:] if isinstance(event, PushPullFinished)]
+        return [when for when, event in ours[0].history[events_before:] if isinstance(event, PushPullFinished)]
 
     until(lambda: len(times()) >= 2, 30, "two full exchanges")
-    assert all(later - earlier > 1.25 * config.push_pull_interval for earlier, later in pairwise(times()))
+    for earlier, later in pairwise(times()):
+        assert later - earlier > 1.25 * config.push_pull_interval

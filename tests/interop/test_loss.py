@@ -26,6 +26,16 @@ def count_probes(ours: list[OurNode]) -> list[int]:
     return [len({ping.seq_no for ping in node.sent_messages(Ping)}) for node in ours]
 
 
+def print_losses(ours: list[OurNode]) -> None:
+    """Print how many datagrams the wesher nodes have lost, and how many acks and suspicions they have had."""
+    lost = sum(node.cable.lost for node in ours)
+    acked = sum(len(node.received_messages(Ack)) for node in ours)
+    suspected = 0
+    for node in ours:
+        suspected += sum(isinstance(event, MemberSuspected) for event in node.events)
+    print(f"{lost} datagrams lost at ours, {acked} acks came, {suspected} suspicions")
+
+
 def test_a_cluster_works_although_it_loses_a_tenth_of_all_datagrams(cluster: LocalCluster) -> None:
     """22 nodes join, change, and are probed several hundred times. Some then leave or are killed."""
     gos = [cluster.start_go(f"go{n}", loss=LOSS, loss_seed=n, disable_tcp_pings=True, **TIMINGS) for n in range(11)]
@@ -44,10 +54,7 @@ def test_a_cluster_works_although_it_loses_a_tenth_of_all_datagrams(cluster: Loc
     cluster.until_all_know(*peers, within=40)
 
     until(lambda: min(count_probes(ours)) >= 20, 60, "each of ours has probed twenty times")
-    lost = sum(node.cable.lost for node in ours)
-    acked = sum(len(node.received_messages(Ack)) for node in ours)
-    suspected = sum(isinstance(event, MemberSuspected) for node in ours for event in node.events)
-    print(f"{lost} datagrams lost at ours, {acked} acks came, {suspected} suspicions")
+    print_losses(ours)
     for peer in peers:
         for other in peers:
             assert "leave" not in events_about(peer, other.name), f"{peer.name} took {other.name} for dead"
@@ -57,8 +64,8 @@ def test_a_cluster_works_although_it_loses_a_tenth_of_all_datagrams(cluster: Loc
     ours[0].leave()
     gos[1].kill()
     ours[1].kill()
-    rest = [*gos[2:], *ours[2:]]
+    remaining_peers = [*gos[2:], *ours[2:]]
     for name, state in (("go1", NodeState.DEAD), ("ours1", NodeState.DEAD)):
-        cluster.until_state(rest, name, state, within=30)
-    cluster.until_all_know(*rest, within=20)
+        cluster.until_state(remaining_peers, name, state, within=30)
+    cluster.until_all_know(*remaining_peers, within=20)
     assert at(gos[2]) == ours[2].members()["go2"].endpoint

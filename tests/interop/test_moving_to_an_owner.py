@@ -62,6 +62,36 @@ def list_approved(node: Node) -> set[str]:
     return {member["name"] for member in ask(node, MemberList)["members"] if member["approved"]}
 
 
+def start_mesh(nodes: list[Node]) -> dict[str, Daemon]:
+    """Start the services on each node, and have the others join the first. Return their helpers by node name."""
+    first, *joiners = nodes
+    helpers = {first.name: start_services(first, None)}
+    for node in joiners:
+        helpers[node.name] = start_services(node, first)
+    return helpers
+
+
+def read_keys(nodes: list[Node]) -> dict[str, str]:
+    return {node.name: public_key(node) for node in nodes}
+
+
+def await_certificates(nodes: list[Node], names: set[str]) -> None:
+    until(lambda: all(list_approved(node) == names for node in nodes), 15, "all nodes have each other's certificates")
+
+
+def await_no_problem(node: Node) -> None:
+    until(lambda: not check(node), 10, f"{node.name} has no problem")
+
+
+def retire(go: Node, ours: list[Node]) -> None:
+    """Disconnect the Go node, and have our nodes forget it when it has failed."""
+    go.link_down()
+    until(lambda: all(states(node)[go.name] == "failed" for node in ours), 30, "the Go node is gone")
+    ours[0].wesher("forget", go.name)
+    for node in ours:
+        until(lambda n=node: go.name not in states(n), 10, f"{node.name} has forgotten it")
+
+
 def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
     make_lab: Callable[[int], Lab], peers: GoPeers
 ) -> None:
@@ -69,12 +99,12 @@ def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
     retired, and nobody is admitted without a certificate."""
     *ours, go = make_lab(4).nodes
     first = ours[0]
-    helpers = {node.name: start_services(node, None if node is first else first) for node in ours}
+    helpers = start_mesh(ours)
     peers.start(go.name, go.address, node=go, meta=give_tunnels(go, *ours), join=[first.address])
     pairs = [*permutations(ours, 2), *((node, go) for node in ours)]
     for node, other in pairs:
         until(partial(node.ping, overlay(other.name)), 10, f"{node.name} reaches {other.name}")
-    keys = {node.name: public_key(node) for node in ours}
+    keys = read_keys(ours)
     streams = {(node.name, other.name): Pinging(node.start_program, overlay(other.name), 0.1) for node, other in pairs}
 
     peers.allow(MISSED_AGENT)
@@ -87,24 +117,21 @@ def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
     approve_by_keys(first, *ours)
     # `wesher-owner init` waits for this too. A node that stops accepting unsigned nodes before gossip has brought it a
     # peer's certificate must drop that peer until it has.
-    until(lambda: all(list_approved(node) == {*keys} for node in ours), 15, "all nodes have each other's certificates")
+    await_certificates(ours, set(keys))
     for node in ours:
         node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED={go.name}\n".encode())
         restart(node, helpers[node.name])
-        until(lambda n=node: not check(n), 10, f"{node.name} has no problem")
+        await_no_problem(node)
     assert [streams.pop((node.name, go.name)).losses() for node in ours] == [set()] * 3
 
     peers.allow(r"Push/Pull with \w+ failed: .*(timeout|no route to host)")
-    go.link_down()
-    until(lambda: all(states(node)[go.name] == "failed" for node in ours), 30, "the Go node is gone")
-    first.wesher("forget", go.name)
-    for node in ours:
-        until(lambda n=node: go.name not in states(n), 10, f"{node.name} has forgotten it")
+    retire(go, ours)
     for node in ours:
         node.write(SETTINGS, f"WESHER_OWNER={owner}\n".encode())
         restart(node, helpers[node.name])
     for node in ours:
-        until(lambda n=node: not check(n), 10, f"{node.name} has no problem")
+        await_no_problem(node)
 
-    assert keys == {node.name: public_key(node) for node in ours}
-    assert {pair: set() for pair in streams} == {pair: stream.losses() for pair, stream in streams.items()}
+    assert keys == read_keys(ours)
+    losses = {pair: stream.losses() for pair, stream in streams.items()}
+    assert {pair: set() for pair in streams} == losses

@@ -41,10 +41,20 @@ def source(peer: RawPeer) -> tuple[bytes, int, str]:
     return peer.at.ip.packed, peer.at.port, peer.name
 
 
+def await_ack(peer: RawPeer, number: int, what: str) -> None:
+    until(lambda: Ack(number) in peer.received_messages(Ack), 5, what)
+
+
+def list_acked_numbers(peer: RawPeer) -> set[int]:
+    return {ack.seq_no for ack in peer.received_messages(Ack)}
+
+
 @pytest.mark.guards("C-15")
 @pytest.mark.parametrize("asked", BOTH)
 def test_the_ack_of_a_ping_goes_to_the_right_peer(cluster: LocalCluster, asked: str) -> None:
-    peer, sender, third = cluster.start_peer(asked, "peer"), cluster.start_raw("sender"), cluster.start_raw("third")
+    peer = cluster.start_peer(asked, "peer")
+    sender = cluster.start_raw("sender")
+    third = cluster.start_raw("third")
     third.exchange(at(peer), third.entry())
     if asked == "go":
         cluster.peers.expect("Got ping for unexpected node")
@@ -52,14 +62,20 @@ def test_the_ack_of_a_ping_goes_to_the_right_peer(cluster: LocalCluster, asked: 
     for number, (make, gos, ours) in enumerate(PINGS.values(), start=1000):
         sender.send_messages(at(peer), make(number, sender, third))
         expected = gos if asked == "go" else ours
-        for who in (raw for raw in (sender, third) if raw.name == expected):
-            until(lambda: Ack(number) in who.received_messages(Ack), 5, f"{who.name} is acked")  # noqa: B023
+        for raw in (sender, third):
+            if raw.name == expected:
+                await_ack(raw, number, f"{raw.name} is acked")
     sender.send_encrypted(at(peer), b"\x00" + msgpack.packb({"SeqNo": 2000}))  # without the field for the name
-    until(lambda: Ack(2000) in sender.received_messages(Ack), 5, "the last ping is acked")
-    acked = {raw.name: {ack.seq_no for ack in raw.received_messages(Ack)} for raw in (sender, third)}
+    await_ack(sender, 2000, "the last ping is acked")
+
+    acked = {raw.name: list_acked_numbers(raw) for raw in (sender, third)}
     for number, (_, gos, ours) in enumerate(PINGS.values(), start=1000):
         expected = gos if asked == "go" else ours
-        assert [expected] * (expected is not None) == [name for name, numbers in acked.items() if number in numbers]
+        recipients = [name for name, numbers in acked.items() if number in numbers]
+        if expected is None:
+            assert [] == recipients
+        else:
+            assert [expected] == recipients
 
 
 @pytest.mark.parametrize("asked", BOTH)

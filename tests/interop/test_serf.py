@@ -40,6 +40,11 @@ def status(agent: Serf, node: OurNode) -> str | None:
     return None if member is None else str(member["status"])
 
 
+def await_status(agent: Serf, node: OurNode, *wanted: str, within: float, what: str) -> None:
+    """Wait until the agent gives a wesher node one of the `wanted` statuses."""
+    until(lambda: status(agent, node) in wanted, within, what)
+
+
 def has_serf_message(node: OurNode, agent: Serf) -> bool:
     """Let the agent send a message to its cluster, and return whether the node has received one. Each message reaches
     only some members, so call this repeatedly."""
@@ -49,7 +54,8 @@ def has_serf_message(node: OurNode, agent: Serf) -> bool:
 
 def test_a_wesher_node_with_serfs_versions_is_a_member_of_serfs_cluster(cluster: LocalCluster, serfs: Serfs) -> None:
     """The test has joins and metadata in both directions, a leave of an agent, and a failure of a wesher node."""
-    first, second = start(serfs, cluster, "serf1"), start(serfs, cluster, "serf2")
+    first = start(serfs, cluster, "serf1")
+    second = start(serfs, cluster, "serf2")
     assert second.join(first.endpoint)
     joins = cluster.start_ours("joins", vsn=VSN, meta=TAGS)
     assert "" == joins.join(endpoint_of(first))
@@ -58,7 +64,7 @@ def test_a_wesher_node_with_serfs_versions_is_a_member_of_serfs_cluster(cluster:
 
     for node in (joins, joined):
         for agent in (first, second):
-            until(lambda: status(agent, node) == "alive", 10, f"{agent.name} knows {node.name}")  # noqa: B023
+            await_status(agent, node, "alive", within=10, what=f"{agent.name} knows {node.name}")
             assert {"role": "wesher"} == agent.members()[node.name]["tags"]
         until(lambda: {"serf1", "serf2", "joins", "joined"} == node.live(), 10, f"{node.name} knows all")  # noqa: B023
     until(lambda: has_serf_message(joins, first), 10, "serf's own messages reach the node, which ignores them")
@@ -66,14 +72,16 @@ def test_a_wesher_node_with_serfs_versions_is_a_member_of_serfs_cluster(cluster:
 
     joined.update_meta(TAGS.replace(b"wesher", b"helper"))
     until(lambda: first.members()["joined"]["tags"] == {"role": "helper"}, 10, "a change is seen")
+
     serfs.allow("Failed fallback ping|Push/Pull with joins failed|Failed to send")
     joins.kill()
-    until(lambda: status(first, joins) == "failed", 20, "our death is seen")
+    await_status(first, joins, "failed", within=20, what="our death is seen")
+
     second.leave()
     gone = (NodeState.LEFT, NodeState.DEAD)  # in this profile, serf can announce its leave twice
     until(lambda: joined.state_of("serf2") in gone, 30, "serf's leave is seen")
     joined.leave()
-    until(lambda: status(first, joined) in ("left", "failed"), 10, "our leave is seen")
+    await_status(first, joined, "left", "failed", within=10, what="our leave is seen")
 
 
 def test_a_wesher_node_with_its_own_versions_and_serf_refuse_each_other(cluster: LocalCluster, serfs: Serfs) -> None:

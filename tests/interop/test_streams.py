@@ -133,20 +133,28 @@ VSNS = {  # the Vsn; whether Go merges an exchange with such an entry; whether w
 @pytest.mark.parametrize("asked", BOTH)
 def test_wesher_drops_only_the_entry_with_an_incompatible_version(cluster: LocalCluster, asked: str, vsn: str) -> None:
     """Go drops the whole exchange. So one bad member could prevent all others from joining."""
-    peer, raw, good = cluster.start_peer(asked, "peer"), cluster.start_raw("raw"), cluster.start_raw("good")
-    given, merged_by_go, taken_by_us = VSNS[vsn]
-    if asked == "go" and not merged_by_go:
+    peer = cluster.start_peer(asked, "peer")
+    raw = cluster.start_raw("raw")
+    good = cluster.start_raw("good")
+    versions, merged_by_go, taken_by_us = VSNS[vsn]
+    is_exchange_dropped = asked == "go" and not merged_by_go
+    is_entry_accepted = merged_by_go if asked == "go" else taken_by_us
+
+    if is_exchange_dropped:
         cluster.peers.expect("Failed push/pull merge: .* is incompatible")
-    raw.exchange(at(peer), raw.entry(vsn=given), good.entry(), join=True)
-    if asked == "go" and not merged_by_go:
+    raw.exchange(at(peer), raw.entry(vsn=versions), good.entry(), join=True)
+    if is_exchange_dropped:
         until(lambda: any("Failed push/pull merge" in line for line in peer.log), 5, "Go logs it")
     else:
         until(lambda: events_about(peer, "good") == ["join"], 5, "the rest is merged")
     good.exchange(at(peer), good.entry(meta=b"afterwards", incarnation=2))
 
     until(lambda: cluster.view(peer)["good"].meta == b"afterwards", 5, "the next exchange is merged")
-    assert (merged_by_go if asked == "go" else taken_by_us) is ("raw" in cluster.view(peer))
-    until_events(peer, "good", "join", *(["update"] if asked == "ours" or merged_by_go else []))
+    assert is_entry_accepted is ("raw" in cluster.view(peer))
+    if is_exchange_dropped:
+        until_events(peer, "good", "join")
+    else:
+        until_events(peer, "good", "join", "update")
 
 
 def without_vsn(raw: RawPeer) -> bytes:

@@ -182,17 +182,22 @@ class LivePeers(Generic[S]):
         self._allowed.append(pattern)
 
     def check(self) -> None:
-        """Raise AssertionError if there are other complaints, or if an expected line is missing."""
-        found = [f"{one.name}: {line}" for one in self.all for line in one.complaints(*self._expected, *self._allowed)]
-        assert not found, f"{self._kind} complains:\n" + "\n".join(found)
+        """Check the logs of all programs. Raise AssertionError for a complaint that is neither expected nor allowed,
+        or if an expected line is missing."""
+        complaints = []
+        for program in self.all:
+            for line in program.complaints(*self._expected, *self._allowed):
+                complaints.append(f"{program.name}: {line}")
+        assert not complaints, f"{self._kind} complains:\n" + "\n".join(complaints)
+
         for pattern in self._expected:
-            assert any(has_written(one.name, one.log, pattern) for one in self.all), (
+            assert any(has_written(program.name, program.log, pattern) for program in self.all), (
                 f"{self._kind} never wrote what was expected: {pattern}"
             )
 
     def report(self) -> str:
         """Return the ends of all logs."""
-        return "\n".join(f"--- {one.name}: {one.last_words()}" for one in self.all)
+        return "\n".join(f"--- {program.name}: {program.last_words()}" for program in self.all)
 
 
 def _read(stream: IO[str], to: Callable[[str], None]) -> None:
