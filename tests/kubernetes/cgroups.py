@@ -25,18 +25,22 @@ class Cgroups:
     def __init__(self) -> None:
         name = f"wesher-lab-{secrets.token_hex(8)}"
         if (_ROOT / "cgroup.controllers").exists():
-            self.roots, self.leaves, self.mount_script = [_ROOT / name], [_ROOT / name / "init"], _MOUNT_V2
+            self.roots = [_ROOT / name]
+            self.leaves = [_ROOT / name / "init"]
+            self.mount_script = _MOUNT_V2
             self.leaves[0].mkdir(parents=True)
             return
+
         self.roots = self.leaves = []
         self.mount_script = "mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup\n"
         for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controllers, own = line.split(":", 2)
+            _, controllers, parent = line.split(":", 2)
             if controllers:
-                self._add_v1(controllers, Path(own.lstrip("/"), name))
+                self._add_v1(controllers, Path(parent.lstrip("/"), name))
 
     def _add_v1(self, controllers: str, path: Path) -> None:
-        hierarchy, options = controllers.removeprefix("name="), controllers.replace("name=", "none,name=")
+        hierarchy = controllers.removeprefix("name=")
+        options = controllers.replace("name=", "none,name=")
         cgroup = _ROOT / hierarchy / path
         cgroup.mkdir()
         self.roots.append(cgroup)

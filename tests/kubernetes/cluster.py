@@ -74,7 +74,8 @@ class Cluster:
     def __init__(
         self, desk: ContainerdMachine, kube1: ContainerdMachine, kube2: ContainerdMachine, images: Path
     ) -> None:
-        self.desk, self.workers = desk, (kube1, kube2)
+        self.desk = desk
+        self.workers = (kube1, kube2)
         for machine in (desk, *self.workers):
             machine.write("/root/.kube/config", _KUBECONFIG)
         self._start_control_plane(kube1)
@@ -91,13 +92,16 @@ class Cluster:
 
     def read_container(self, pod: str, name: str) -> Any:
         status = self.list_pods()[pod]["status"]
-        return {one["name"]: one for one in (*status["initContainerStatuses"], *status["containerStatuses"])}[name]
+        containers = (*status["initContainerStatuses"], *status["containerStatuses"])
+        by_name = {container["name"]: container for container in containers}
+        return by_name[name]
 
     def kill(self, pod: str, container: str, signal: str = "KILL") -> None:
         """Signal a container's first process, and wait until the kubelet has started another."""
         until(lambda: self.read_container(pod, container)["started"], 60, f"{container} runs", 1)
-        before, host = self.read_container(pod, container), self.list_pods()[pod]["spec"]["nodeName"]
-        worker = next(one for one in self.workers if one.name == host)
+        before = self.read_container(pod, container)
+        host = self.list_pods()[pod]["spec"]["nodeName"]
+        worker = next(machine for machine in self.workers if machine.name == host)
         worker.run(f"ctr -n k8s.io tasks kill --signal {signal} {before['containerID'].removeprefix('containerd://')}")
 
         def is_back() -> bool:
@@ -144,11 +148,12 @@ class Cluster:
         machine.start("coredns -conf /etc/Corefile")
 
     def _start_worker(self, worker: ContainerdMachine) -> None:
-        (other,) = (one for one in self.workers if one is not worker)
+        (other,) = (machine for machine in self.workers if machine is not worker)
         worker.run(f"""
             sysctl -q net.ipv4.ip_forward=1
             ip route add 10.244.{other.number}.0/24 via {other.address}
             iptables -t nat -A POSTROUTING -s {_PODS} ! -d {_PODS} -j MASQUERADE --random-fully""")
+
         addresses = {"type": "host-local", "subnet": f"10.244.{worker.number}.0/24"}
         bridge = {"type": "bridge", "isDefaultGateway": True, "hairpinMode": True, "mtu": 1450, "ipam": addresses}
         network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}
@@ -156,6 +161,7 @@ class Cluster:
         worker.write("/etc/cni/net.d/pods.conflist", json.dumps(network))
         worker.write("/etc/containerd/config.toml", _CONTAINERD)
         worker.write("/etc/kubelet.yaml", _KUBELET.format(dns=self.workers[0].address, oom_score=oom_score))
+
         worker.start("containerd")
         until(lambda: worker.run("ctr version"), 30, "containerd is up")
         worker.start(f"kubelet {_CREDENTIALS} --config /etc/kubelet.yaml --node-ip {worker.address}")

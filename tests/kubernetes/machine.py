@@ -80,9 +80,13 @@ class ContainerdMachine:
     directory `disk`, and commands start in a copy of the checkout."""
 
     def __init__(self, lab: Lab, name: str, number: int, debian: Path, disk: Path) -> None:
-        self.name, self.number, self.port, self.address = name, number, f"port{number}", f"192.168.77.{number}"
+        self.name = name
+        self.number = number
+        self.port = f"port{number}"
+        self.address = f"192.168.77.{number}"
         self.disk = disk
-        self._lab, self._debian = lab, debian
+        self._lab = lab
+        self._debian = debian
 
     def __enter__(self) -> ContainerdMachine:
         self.boot()
