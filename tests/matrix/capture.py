@@ -45,17 +45,20 @@ class Capture:
         """Examine one packet."""
         packet, (port, protocol, *_) = self.socket.recvfrom(64)
         if port.startswith("wan") and protocol == _IPV4 and int.from_bytes(packet[2:4]) >= _MIN_PROBE_BYTES:
-            way, now = (socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])), time.monotonic()
+            way = (socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20]))
+            now = time.monotonic()
             self._streams[way] = self._get_stream_start(*way) or now, now
+
         if port in self._protected and protocol in _DESTINATION:
             destination = IPv4Address(packet[_DESTINATION[protocol]])
             for name, network in self._protected[port]:
                 if destination in network:
                     self._leaks[name, destination].append(time.monotonic())
 
-    def get_direct_since(self, one: str, other: str) -> float | None:
+    def get_direct_since(self, address: str, other_address: str) -> float | None:
         """Return since when probes have gone straight between two routers' addresses, or None if they don't."""
-        there, back = self._get_stream_start(one, other), self._get_stream_start(other, one)
+        there = self._get_stream_start(address, other_address)
+        back = self._get_stream_start(other_address, address)
         return there and back and max(there, back)
 
     def _get_stream_start(self, source: str, destination: str) -> float | None:

@@ -60,17 +60,20 @@ class Checks:
         """Check that the running nodes drop the `revoked` ones and carry on, and that those know what has happened."""
         world = self._world
         self._revoked.update(revoked)
-        off = [name for name, computer in world.computers.items() if not computer.is_on]
-        members = [computer for name, computer in world.computers.items() if name not in (*revoked, *off)]
+        switched_off = [name for name, computer in world.computers.items() if not computer.is_on]
+        members = [computer for name, computer in world.computers.items() if name not in (*revoked, *switched_off)]
         flows = [flow for flow in world.traffic.flows if flow.source in revoked or flow.target in revoked]
 
         def is_revoked() -> bool:
-            is_named = any(one.machine.run("getent", "hosts", *revoked).out for one in members)
+            is_named = any(member.machine.run("getent", "hosts", *revoked).out for member in members)
             return not is_named and world.traffic.list_down(flows) == flows
 
+        def know_of_revocation() -> bool:
+            return all("revoked" in self._collect_complaints()[name] for name in revoked)
+
         until(is_revoked, HEAL_S, f"every node has dropped {', '.join(revoked)}", ROUND_S)
-        self.check_outage(*revoked, *off)
-        until(lambda: all("revoked" in self._collect_complaints()[name] for name in revoked), HEAL_S, "they know it")
+        self.check_outage(*revoked, *switched_off)
+        until(know_of_revocation, HEAL_S, "they know it")
         assert is_revoked(), "a revoked node is back"
 
     def check_while_muted(self, name: str) -> None:
@@ -93,10 +96,13 @@ class Checks:
         if self.has_healed and self._world.direct_pair:
             self._await_direct_path(self._world.direct_pair, since)
         self.violations += [f"leaks: {leak}" for leak in self._world.capture.take_leaks()]
-        self.violations += [f"lets forbidden packets in: {one}" for one in self._world.traffic.take_intrusions()]
+        self.violations += [
+            f"lets forbidden packets in: {intrusion}" for intrusion in self._world.traffic.take_intrusions()
+        ]
 
     def _await_health(self, since: float) -> None:
-        flows, traffic = self._world.traffic.flows, self._world.traffic
+        flows = self._world.traffic.flows
+        traffic = self._world.traffic
         while self._await_flows(flows, since):
             up_since = traffic.get_up_since(flows)
             faults = [f"raises a false alarm: {name}: {text}" for name, text in self._collect_complaints().items()]
@@ -113,7 +119,8 @@ class Checks:
     def _await_direct_path(self, pair: tuple[str, str], since: float) -> None:
         """A failed attempt also sends probes straight to the other router, but for no more than a moment."""
         while True:
-            now, direct_since = time.monotonic(), self._world.get_direct_since(*pair)
+            now = time.monotonic()
+            direct_since = self._world.get_direct_since(*pair)
             if (direct_since or now) > since + bound(HEAL_S):
                 self.violations.append(f"stays relayed for {bound(HEAL_S):g} s: {' and '.join(pair)}")
                 return
@@ -130,7 +137,8 @@ class Checks:
         """Return whether the flows come up in time, and stay up."""
         deadline = since + bound(HEAL_S)
         while True:
-            now, up_since = time.monotonic(), self._world.traffic.get_up_since(flows)
+            now = time.monotonic()
+            up_since = self._world.traffic.get_up_since(flows)
             if (up_since or now) > deadline:
                 return False
             if up_since is not None and now >= max(up_since, since) + STEADY_S:
@@ -149,7 +157,8 @@ class Checks:
 
     def _check_that_outages_are_reported(self) -> None:
         traffic = self._world.traffic
-        gone = {one.name for one in self._world.instances if not one.is_on}  # that is no fault: they come and go
+        # An instance that is off is no fault: they come and go.
+        gone = {instance.name for instance in self._world.instances if not instance.is_on}
         down_before = traffic.list_down(flow for flow in traffic.flows if gone.isdisjoint((flow.source, flow.target)))
         complaints = self._collect_complaints()
         running = {name for name, computer in self._world.computers.items() if computer.is_on}
@@ -162,7 +171,7 @@ class Checks:
     def _collect_complaints(self) -> dict[str, str]:
         """Return what `status --check` says on each computer where it says anything."""
         results = self._world.on_each_running(lambda computer: computer.machine.run("wesher", "status", "--check"))
-        complaints = {name: (one.out + one.err).strip() for name, one in results.items() if one.status != 0}
+        complaints = {name: (result.out + result.err).strip() for name, result in results.items() if result.status != 0}
         for name, text in complaints.items():
             print(f"{name}$ wesher status --check\n{text}")
         return complaints

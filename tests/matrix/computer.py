@@ -58,12 +58,17 @@ class Computer:
     """
 
     def __init__(self, bench: Bench, name: str, number: int, uplink: Uplink) -> None:
-        self.name, self.port, self.uplink = name, f"port{number}", uplink
+        self.name = name
+        self.port = f"port{number}"
+        self.uplink = uplink
         self.host_name = name
         self.firewall_reload = "nft -f /etc/nftables.conf"
         self.linked_at = 0.0
         """When its link last came up, by the monotonic clock."""
-        self._bench, self._number, self._boots = bench, number, 0
+
+        self._bench = bench
+        self._number = number
+        self._boots = 0
         self._machine: Machine | None = None
         self._disk: SmallDisk | None = None
         self._layers = self._fresh_layers = (self._write_identity(), *bench.image.layers)
@@ -132,7 +137,8 @@ class Computer:
 
     def wipe(self) -> None:
         """Give it the disk that it had before its first boot. It must be off."""
-        self._layers, self._disk = self._fresh_layers, None
+        self._layers = self._fresh_layers
+        self._disk = None
 
     def move_to_small_disk(self) -> SmallDisk:
         """Reboot with /etc, /var and /tmp on a disk that a test can fill."""

@@ -68,7 +68,8 @@ def follow_nas_page(world: World) -> None:
 def follow_phone_page(world: World) -> None:
     """wg-quick stands in for the app. The guest has an exit, and so names too."""
     follow_quick_start(world)
-    server, phone = next(iter(world.computers.values())), world.add_device()
+    server = next(iter(world.computers.values()))
+    phone = world.add_device()
     server.run(pages.PHONES.find("sudo wesher guest add laptop --exit"))
     install_resolvconf(phone)
     phone.write("/tmp/laptop.conf", server.machine.run_ok("cat", "laptop.conf").encode())
@@ -82,20 +83,24 @@ def follow_team_page(world: World) -> None:
     hub = world.first
     follow_owner_page(world)
     open_logins(world, hub)
+
     file = tomlkit.parse(hub.run("cat ~/local/mesh.toml"))
     file.update({name: {"ssh": name} for name in world.computers if name != hub.name})
     rules = re.findall(r"(?s)```toml\n(.*?)```", pages.PHONES.read())[0].replace(":443", ":8042")
     rules = rules.replace('"anna:22"', '"hub1:7+22", "web1:7", "db1:7"')
     hub.run("cat >~/local/mesh.toml", piped=f"{file.as_string()}\n{rules}")
     run_as_owner(hub, "wesher-owner trust")
+
     apply, add_phone = pages.PHONES.find("wesher-owner apply").splitlines()
     add_phone = add_phone.replace("vpn.example.com", str(world.get_contact(hub.name)))
     run_as_owner(hub, apply)
     screen = hub.run_on_terminal(f"cd ~/local; {add_phone} --yes", typed="")
     (phone,) = re.findall(r"(?s)\[Interface\].*PersistentKeepalive = \d+\n", screen.replace("\r", ""))
     run_as_owner(hub, pages.PHONES.find("wesher-owner guest add bob-mac"))
+
     for name, settings in (("bob-phone", phone), ("bob-mac", hub.run("cat ~/bob-mac.conf"))):
-        connect(device := world.add_device(), settings)
+        device = world.add_device()
+        connect(device, settings)
         allowed = Flow(name, "web1", world.overlay_addresses["web1"], (hub.name,), 8042)
         world.expect_limited_guest(device, re.findall(r"Address = ([\d.]+)", settings)[0], allowed)
     world.traffic.forbidden.append(Flow(hub.name, "web1", world.overlay_addresses["web1"], port=8042))

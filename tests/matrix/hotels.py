@@ -27,7 +27,8 @@ def visit_network_without_udp(world: World, computer: Computer, checks: Checks) 
 def visit_network_with_only_443(world: World, computer: Computer, checks: Checks) -> float:
     """The machine learns the port from a token at home, and stays in through reboots at both ends. It then loses the
     setting, and gets back in with `wesher set` while it is cut off."""
-    relay, cloud = world.first, world.sites[world.first.name]
+    relay = world.first
+    cloud = world.sites[world.first.name]
     assert isinstance(cloud, CloudRegion)
 
     def localize(commands: str) -> str:
@@ -42,10 +43,10 @@ def visit_network_with_only_443(world: World, computer: Computer, checks: Checks
         computer.run(localize(pages.BLOCKED_UDP.find("sudo wesher why")))
     with _allow_only_tcp(world, computer, 443):
         _check_tunnel_over_tcp(world, computer, checks, "with only port 443")
-        for one in (relay, computer):
-            one.shut_down()
-            one.boot()
-            _check_tunnel_over_tcp(world, computer, checks, f"after a reboot of {one.name}")
+        for end in (relay, computer):
+            end.shut_down()
+            end.boot()
+            _check_tunnel_over_tcp(world, computer, checks, f"after a reboot of {end.name}")
     _await_udp(world, computer)
 
     computer.run("wesher set join=")
@@ -80,7 +81,8 @@ def _check_tunnel_over_tcp(world: World, computer: Computer, checks: Checks, whe
 
 def _await_udp(world: World, computer: Computer) -> float:
     """Wait until both ends of the tunnel to the relay have left TCP, and return when the wait began."""
-    since, relay = time.monotonic(), world.first
+    since = time.monotonic()
+    relay = world.first
     until(lambda: _read_endpoint(computer, relay) == world.get_contact(relay.name), HEAL_S, "the tunnel is direct", 1)
     until(lambda: _read_endpoint(relay, computer) != LOOPBACK, HEAL_S, "the relay answers over UDP", 1)
     print(f"the tunnel is back on UDP after {time.monotonic() - since:.1f} s")

@@ -80,9 +80,11 @@ def _rebuild(world: World, computer: Computer) -> None:
         _get_cloud(world).open_tcp_port(22)
         computer.run("sudo nft add rule inet filter input tcp dport 22 accept")
         owner.machine.write("/root/.ssh/config", f"Host {computer.name}\nHostName {world.get_contact(computer.name)}\n")
+
         adding = f"cd ~/local; TERM=dumb {add} --at {world.get_contact(owner.name)}"
         done = run_on_terminal(owner.machine.command("sh", "-c", adding), {r"\[y/N\] ": "y"}, 60)
         assert done.status == 0, done.screen
+
     run_as_owner(owner, apply)
     owner.run("rm ~/.ssh/config")  # later logins go through the mesh again
 

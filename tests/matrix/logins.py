@@ -24,7 +24,7 @@ def write_mesh_file(laptop: Computer, sections: Mapping[str, str], head: str = "
 def open_logins(world: World, laptop: Computer | None = None) -> Computer:
     """Let one machine, by default the last, log in to the others, and return it."""
     laptop = laptop or [*world.computers.values()][-1]
-    servers = [one for one in world.computers.values() if one is not laptop]
+    servers = [computer for computer in world.computers.values() if computer is not laptop]
     laptop.run("mkdir -p ~/.ssh; [ -e ~/.ssh/id_ed25519 ] || ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
     laptop.machine.write("/etc/ssh/ssh_config.d/matrix.conf", "StrictHostKeyChecking no\n")
     key = laptop.run("cat ~/.ssh/id_ed25519.pub")

@@ -60,12 +60,14 @@ def rename_unseen(world: World, computer: Computer, checks: Checks) -> float:
 def readdress(world: World, computer: Computer, checks: Checks) -> float:
     """The first attempt fails, because the firewall only allows ssh to the node's present address."""
     _open_login(world, computer)
-    usual, fixed = world.overlay_addresses[computer.name], _choose_address(world, computer)
+    usual = world.overlay_addresses[computer.name]
+    fixed = _choose_address(world, computer)
     computer.run(f"nft insert rule inet filter input tcp dport 22 ip daddr != {usual} drop")
     done = _run_owner(world, f"address {computer.name} {fixed}")
     assert (done.status, "did not log in again" in done.out) == (1, True)
     assert status(computer.machine)["node"]["overlay_addr"] == usual
     computer.run("nft -f /etc/nftables.conf")
+
     for address in (fixed, usual):
         former_key = _get_key(computer)
         assert _run_owner(world, f"address {computer.name} {address}").status == 0
@@ -78,18 +80,21 @@ def interrupt_rename(world: World, computer: Computer, checks: Checks) -> float:
     """Each interruption comes while the new identity is in the mesh, but the owner hasn't confirmed it. The last one
     comes just after that, and leaves the node renamed."""
     _open_login(world, computer)
-    key, settings = _get_key(computer), computer.run("wesher set")
+    key = _get_key(computer)
+    settings = computer.run("wesher set")
     for interrupt in (_cut_power, _kill_command, lambda _: None):
         _abandon_rename(world, computer)
         trial_key = _get_key(computer)
         interrupt(computer)
         _await_identity(world, computer, computer.name, trial_key)
         assert (_get_key(computer), computer.run("wesher set")) == (key, settings)
+
     _abandon_rename(world, computer)
     computer.run("systemctl kill --signal=STOP wesher; rm /run/wesher.lock.question")
     until(lambda: not _has_file(computer, "/etc/default/wesher.before-set"), 10, "the new identity is kept")
     _cut_power(computer)
     _await_identity(world, computer, NEW_NAME, key)
+
     assert _run_owner(world, f"rename {computer.name}={NEW_NAME} {NEW_NAME}").status == 0  # which updates the file
     _rename(world, computer, NEW_NAME, computer.name)
     return time.monotonic()
@@ -106,11 +111,14 @@ def set_name(world: World, computer: Computer, checks: Checks) -> float:
         until(lambda: _list_states(world.first).get(NEW_NAME) == "alive", _TRIAL_S, "the new name is on trial")
         _cut_power(computer)
     _await_name(world, computer, computer.name, NEW_NAME)
+
     world.first.machine.run("sh", "-c", command)
     _await_name(world, computer, NEW_NAME, computer.name)
+
     write_mesh_file(world.first, {NEW_NAME: ""})
     assert _run_owner(world, f"rename {NEW_NAME} {computer.name}").status == 0
     _await_name(world, computer, computer.name, NEW_NAME)
+
     done = computer.machine.run("wesher", "set", "static-addresses=1", f"address={_choose_address(world, computer)}")
     assert (done.status, "are back, and work" in done.err) == (1, True), done
     return time.monotonic()

@@ -102,14 +102,26 @@ class Results:
         """Yield the failed rows, the times to heal by event and in all, and the totals."""
         failed = [row for row in rows if not self.has_passed(row)]
         yield from map(self.describe, failed)
-        times = {row: result.heal_s for row in rows if (result := self.load(row)) and result.heal_s is not None}
+
+        times = self._load_heal_times(rows)
         for event in dict.fromkeys(row.event for row in times):
             yield _describe_times(event, {row: seconds for row, seconds in times.items() if row.event == event})
         if times:
             yield _describe_times("all events", times)
-        if slow := [str(row) for row, seconds in times.items() if seconds > HEAL_S]:
+
+        slow = [str(row) for row, seconds in times.items() if seconds > HEAL_S]
+        if slow:
             yield f"slower than the promised {HEAL_S:g} s, so run them again on an idle machine: {' '.join(slow)}"
         yield f"{len(rows) - len(failed)} passed, {len(failed)} failed"
+
+    def _load_heal_times(self, rows: Sequence[Row]) -> dict[Row, float]:
+        """Return the seconds that the mesh took to heal, for each row in which it did."""
+        times = {}
+        for row in rows:
+            result = self.load(row)
+            if result is not None and result.heal_s is not None:
+                times[row] = result.heal_s
+        return times
 
 
 def _describe_times(label: str, times: dict[Row, float]) -> str:

@@ -46,6 +46,7 @@ def run_guide(image: Image, rows: Sequence[Row], results: Results) -> None:
                     result = Result(None, [f"{stage} failed: {type(error).__name__}: {error!s:.200}"])
                 if world and result.violations:
                     print(world.describe())
+
             results.save(row, result)
             print(results.describe(row), flush=True)
             if world is None:

@@ -167,7 +167,8 @@ class HomeWithServer(Home):
     def connect(self, name: str, number: int) -> Uplink:
         uplink = self._lease()
         if not self._server:
-            self._server, self._server_address = name, uplink.address.partition("/")[0]
+            self._server = name
+            self._server_address = uplink.address.partition("/")[0]
             self._reconnect()
         return uplink
 

@@ -81,12 +81,14 @@ class Traffic:
         """These are sent too, but no probe of theirs may arrive."""
         self.excused: set[Flow] = set()
         """Those of the forbidden flows that may arrive for now."""
+
         self._intrusions = Counter[Flow]()
         self._stations: dict[str, _Station] = {}
         self._muted: str | None = None
         self._round = 0
         self._answered_round: dict[Flow, int] = {}
         self._up_since: dict[Flow, float] = {}
+
         self._selector = selectors.DefaultSelector()
         self._lock = threading.RLock()
         self._is_closed = False
@@ -108,8 +110,8 @@ class Traffic:
         """Let go of a machine's network namespace."""
         with self._lock:
             station = self._stations.pop(name)
-            for one in (*station.echoes, *station.senders):
-                self._close_socket(one)
+            for station_socket in (*station.echoes, *station.senders):
+                self._close_socket(station_socket)
             os.close(station.network)
 
     def watch(self, readable: socket.socket, handle: Callable[[], None]) -> None:

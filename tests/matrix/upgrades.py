@@ -42,13 +42,16 @@ rm -r tree
 
 def upgrade_without(world: World, computer: Computer, checks: Checks) -> float:
     """The machine is off during the first run, and catches up in the second."""
-    laptop, version = open_logins(world), _choose_version(computer)
-    others = [one for one in world.computers.values() if one is not computer]
+    laptop = open_logins(world)
+    version = _choose_version(computer)
+    other_computers = [other for other in world.computers.values() if other is not computer]
+
     computer.cut_power()
     checks.check_outage(computer.name)
     done = _upgrade(laptop, RUN.locate(version), *world.computers)
     assert (done.status, done.err.split()[-1]) == (1, computer.name)
-    assert {_get_version(one) for one in others} == {version}
+    assert {_get_version(other) for other in other_computers} == {version}
+
     computer.boot()
     checks.check_recovery(computer.linked_at)
     assert _upgrade(laptop, RUN.locate(version), *world.computers).status == 0
@@ -58,7 +61,9 @@ def upgrade_without(world: World, computer: Computer, checks: Checks) -> float:
 
 def interrupt_upgrade(world: World, computer: Computer, checks: Checks) -> float:
     """wesher-owner is killed during the upload, during the trial and after its confirmation, and never comes back."""
-    laptop, previous, version = open_logins(world), _get_version(computer), _choose_version(computer)
+    laptop = open_logins(world)
+    previous = _get_version(computer)
+    version = _choose_version(computer)
     for step, pipe, is_upgraded in _INTERRUPTIONS:
         laptop.machine.write("/usr/local/bin/ssh", _INTERRUPTING_SSH.format(step=step, pipe=pipe), "755")
         assert _upgrade(laptop, RUN.locate(version), computer.name).status != 0
@@ -70,7 +75,9 @@ def interrupt_upgrade(world: World, computer: Computer, checks: Checks) -> float
 
 def upgrade_to_lockout(world: World, computer: Computer, checks: Checks) -> float:
     """The new release closes the port through which the owner logs in."""
-    laptop, previous, file = open_logins(world), _get_version(computer), RUN.locate(_choose_version(computer))
+    laptop = open_logins(world)
+    previous = _get_version(computer)
+    file = RUN.locate(_choose_version(computer))
     laptop.run(_CLOSE_SSH.format(file=file, rules=",".join(f"*:{port}" for port in ECHO_PORTS)))
     done = _upgrade(laptop, "/tmp/faulty/*.run", computer.name)
     assert (done.status, "did not log in again" in done.err, _get_version(computer)) == (1, True, previous)

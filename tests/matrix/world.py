@@ -52,11 +52,16 @@ class World:
     """Computers at their sites, with probes between them and a capture on their cables."""
 
     def __init__(self, bench: Bench, threads: ThreadPoolExecutor, layout: Layout) -> None:
-        self._lab, self._threads, self.traffic = bench.lab, threads, bench.traffic
-        self.capture, resolver = Capture(bench.lab), Resolver(bench.lab)
+        self._lab = bench.lab
+        self._threads = threads
+        self.traffic = bench.traffic
+
+        self.capture = Capture(bench.lab)
+        resolver = Resolver(bench.lab)
         self.traffic.watch(self.capture.socket, self.capture.receive)
         self.traffic.watch(resolver.socket, resolver.serve)
         self.public_names = resolver.records
+
         self.computers: dict[str, Computer] = {}
         self.guests: dict[str, Node] = {}
         self.sites: dict[str, Site] = {}
@@ -66,6 +71,7 @@ class World:
         self.token = ""
         self.instances: list[Computer] = []
         """The computers that have admitted themselves with `token`."""
+
         for names, make_site in layout.items():
             site = make_site(bench.lab, resolver)
             for name in names:
@@ -134,7 +140,8 @@ class World:
 
     def add_host(self, address: str, neighbour: Computer) -> None:
         """Put a host without wesher on the neighbour's network."""
-        site, host = self.sites[neighbour.name], self._lab.add_node()
+        site = self.sites[neighbour.name]
+        host = self._lab.add_node()
         assert isinstance(site, Home)
         site.router.plug_in(host, address, 24)
         self.traffic.attach(address, host.inside.pid)
@@ -160,21 +167,21 @@ class World:
     def expect_limited_guest(self, device: Node, address: str, allowed: Flow) -> None:
         """From now on, the guest at `address` must know all names, but have only this flow. Apart from the node that
         serves it, no node or earlier guest may reach it or use its address."""
-        name, traffic = allowed.source, self.traffic
-        others = [*self.computers, *self.guests]
-        forgers = [one for one in others if one not in (*allowed.via, allowed.target)]
-        own = (
+        name = allowed.source
+        traffic = self.traffic
+        outsiders = [other for other in (*self.computers, *self.guests) if other not in allowed.via]
+        outgoing = [
             Flow(name, *target, allowed.via, port)
             for target, port in product(self.overlay_addresses.items(), ECHO_PORTS)
-        )
+        ]
+        forged = [replace(allowed, source=other, forged=address) for other in outsiders if other != allowed.target]
+        incoming = [Flow(other, name, address) for other in outsiders]
+        forbidden_outgoing = [flow for flow in outgoing if flow != allowed]
+
         self.guests[name] = device
         traffic.attach(name, device.inside.pid)
         traffic.flows.append(allowed)
-        traffic.forbidden += [
-            *(flow for flow in own if flow != allowed),
-            *(replace(allowed, source=one, forged=address) for one in forgers),
-            *(Flow(one, name, address) for one in others if one not in allowed.via),
-        ]
+        traffic.forbidden += [*forbidden_outgoing, *forged, *incoming]
         self.capture.protect(allowed.target, self.computers[allowed.target].port, address)
 
     def expect_exit(self, guest: str, server: Computer) -> None:
@@ -198,11 +205,12 @@ class World:
             is_one_site = len({self.sites[name] for name in nodes}) == 1
             return not any(name in absent for name in nodes) and (is_one_site or has_relay)
 
-        return [
-            flow
-            for flow in self.traffic.flows
-            if any(has_path(flow.source, hop, flow.target) for hop in flow.via or [flow.target])
-        ]
+        possible_flows = []
+        for flow in self.traffic.flows:
+            hops = flow.via or [flow.target]
+            if any(has_path(flow.source, hop, flow.target) for hop in hops):
+                possible_flows.append(flow)
+        return possible_flows
 
     def describe(self) -> str:
         """Return what each running computer says about itself, to explain a failure."""
