@@ -157,14 +157,16 @@ class Guest:
 
 def wait_while_it_writes(process: subprocess.Popen[bytes], file: Path, longest_silence: float) -> bool:
     """Return True when `process` has ended, or False when `file` has not grown for `longest_silence` seconds."""
-    written, since = 0, time.monotonic()
+    written = 0
+    since = time.monotonic()
     while time.monotonic() - since < longest_silence:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(1)
             return True
         now_written = file.stat().st_size
         if now_written != written:
-            written, since = now_written, time.monotonic()
+            written = now_written
+            since = time.monotonic()
     return False
 
 
@@ -252,6 +254,7 @@ def _build_image(image: Path, variant: Variant) -> None:
     for old in CACHE.iterdir():
         if old.is_dir() and old.stem not in ("archives", image.stem):
             shutil.rmtree(old)
+
     building = CACHE / "building"
     building.mkdir()
     for package in _packages():
@@ -262,6 +265,7 @@ def _build_image(image: Path, variant: Variant) -> None:
                 target = building / "site-packages" / file
                 target.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(source, target)
+
     command = [str(IMAGE / "build.sh"), str(building), variant.name]
     build = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if build.returncode != 0:

@@ -104,15 +104,17 @@ def _run_in_guest(items: list[pytest.Item]) -> Reports:
             result = made.run(f"{ENVIRONMENT} exec {command} {REPORT_DESCRIPTOR}>&1", LONGEST_SILENCE_S)
     except RuntimeError as error:
         result = Result(NO_RESULT, str(error))
+
     reports: Reports = {item.nodeid: [] for item in items}
-    rest = []
+    other_lines = []
     for line in result.output.split("\n"):  # not splitlines(), which would also split at RECORD
         if not line.startswith(RECORD):
-            rest.append(line)
+            other_lines.append(line)
             continue
         report = _report(items[0].config, json.loads(line.removeprefix(RECORD)))
         reports[report.nodeid].append(report)
-    guest_output = "\n".join([*filter(None, rest[-200:]), f"the guest's exit status: {result.status}"])
+
+    guest_output = "\n".join([*filter(None, other_lines[-200:]), f"the guest's exit status: {result.status}"])
     for item in items:
         if not reports[item.nodeid] or reports[item.nodeid][-1].when != "teardown":
             reports[item.nodeid].append(_unfinished(item, guest_output))

@@ -66,11 +66,22 @@ def pings(node: Node, other: Node) -> bool:
     return node.ping(managed_names(node)[other.name], timeout=5)
 
 
+def assert_least_privilege(machine: PodmanMachine) -> None:
+    """Check the users, capabilities and seccomp filters of agent and helper."""
+    agent = machine.proc_status("agent")
+    helper = machine.proc_status("helper")
+    assert ([str(AGENT_UID)] * 4, [str(HELPER_UID)] * 4) == (agent["Uid"].split(), helper["Uid"].split())
+    assert {0} == {int(agent[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")}
+    assert [NET_ADMIN] * 3 == [int(helper[name], 16) for name in ("CapPrm", "CapEff", "CapBnd")]
+    assert [("1", "2")] * 2 == [(process["NoNewPrivs"], process["Seccomp"]) for process in (agent, helper)]
+
+
 def test_sidecars_make_a_mesh_on_the_kernels_wireguard() -> None:
     """The other node runs without containers. The agent cannot change the link. A new agent finds the same state, and
     if both containers stop, the node leaves the mesh."""
     with Lab(2) as lab:
-        machine, other = PodmanMachine(lab.nodes[0]), lab.nodes[1]
+        machine = PodmanMachine(lab.nodes[0])
+        other = lab.nodes[1]
         node = machine.node
         start_helper(machine)
         start_agent(machine)
@@ -79,11 +90,7 @@ def test_sidecars_make_a_mesh_on_the_kernels_wireguard() -> None:
         until(partial(pings, other, node), 30, "and the other")
         assert "kernel" == json.loads(node.wesher("status", "--json").stdout)["node"]["backend"]
 
-        agent, helper = machine.proc_status("agent"), machine.proc_status("helper")
-        assert ([str(AGENT_UID)] * 4, [str(HELPER_UID)] * 4) == (agent["Uid"].split(), helper["Uid"].split())
-        assert {0} == {int(agent[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")}
-        assert [NET_ADMIN] * 3 == [int(helper[name], 16) for name in ("CapPrm", "CapEff", "CapBnd")]
-        assert [("1", "2")] * 2 == [(found["NoNewPrivs"], found["Seccomp"]) for found in (agent, helper)]
+        assert_least_privilege(machine)
         refused = machine.inside("agent", "python3", "-I", "-c", DELETE)
         assert "Operation not permitted" in refused.stderr
         assert INTERFACE in node.links()

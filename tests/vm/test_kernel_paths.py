@@ -43,15 +43,18 @@ def test_a_mesh_of_mixed_backends_fails_over_to_another_relay(make_lab: Callable
         make_public(node)
     for node in (laptop, desk):
         Router(lab, [node], Kind.RANDOM)
+
     for node in lab.nodes:
-        start(node, "--no-direct", *(() if node is first else ("--join", first.address)))
+        contact = () if node is first else ("--join", first.address)
+        start(node, "--no-direct", *contact)
         until(lambda n=node: status(n), 10, f"{node.name} is up")
     await_mesh(lab.nodes)
     assert [status(node)["node"]["backend"] for node in lab.nodes] == [KERNEL, USERSPACE, KERNEL, USERSPACE]
     laptop.run("ping", "-c1", "-s", "1392", desk.name)
 
-    relays = {relay.name: relay for relay in (first, second)}
-    relays.pop(str(find_relay(laptop, desk))).link_down()
+    relays = {first.name: first, second.name: second}
+    used_relay = relays.pop(str(find_relay(laptop, desk)))
+    used_relay.link_down()
 
     (other,) = relays
     until(lambda: find_relay(laptop, desk) == find_relay(desk, laptop) == other, 30, "the other relay is used")
