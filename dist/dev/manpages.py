@@ -206,22 +206,39 @@ def describe_commands(group: click.Group = cli, before: str = "") -> Iterator[Co
 
 
 def describe_command(name: str, command: click.Command) -> CommandHelp:
+    """Return what the manual says about a command, without the options that are documented once for all commands."""
     context = click.Context(command)
-    daemons = {f"--{option.name}" for option in DAEMON_OPTIONS}
-    takes_all = {flag for parameter in command.params for flag in parameter.opts} > daemons
-    shared = daemons if takes_all else {"--interface", "--runtime-dir"}
-    arguments = [piece for parameter in command.params for piece in parameter.get_usage_pieces(context)]
-    options = [
-        (
-            max(option.opts, key=len),
-            "" if option.is_flag else option.make_metavar(context),
-            f"{option.help} Default: {option.default}." if option.show_default and option.default else option.help,
-        )
-        for option in command.params
-        if isinstance(option, click.Option) and option.help and not option.hidden and option.opts[0] not in shared
-    ]
-    paragraphs = [" ".join(text.split()) for text in [*(command.help or "").split("\n\n"), command.epilog] if text]
-    return CommandHelp(name, [*arguments, "[daemon's options]"] if takes_all else arguments, paragraphs, options)
+    daemon_flags = {f"--{option.name}" for option in DAEMON_OPTIONS}
+    flags = set()
+    arguments = []
+    for parameter in command.params:
+        flags.update(parameter.opts)
+        arguments += parameter.get_usage_pieces(context)
+
+    if flags > daemon_flags:
+        shared_flags = daemon_flags
+        arguments.append("[daemon's options]")
+    else:
+        shared_flags = {"--interface", "--runtime-dir"}
+
+    texts = [*(command.help or "").split("\n\n"), command.epilog]
+    paragraphs = [" ".join(text.split()) for text in texts if text]
+    return CommandHelp(name, arguments, paragraphs, list(_describe_options(context, shared_flags)))
+
+
+def _describe_options(context: click.Context, shared_flags: set[str]) -> Iterator[tuple[str, str, str]]:
+    """Yield the flag, the metavar and the description of each of a command's documented options that isn't shared."""
+    for option in context.command.params:
+        if not isinstance(option, click.Option) or not option.help:
+            continue
+        if option.hidden or option.opts[0] in shared_flags:
+            continue
+
+        metavar = "" if option.is_flag else option.make_metavar(context)
+        description = option.help
+        if option.show_default and option.default:
+            description += f" Default: {option.default}."
+        yield max(option.opts, key=len), metavar, description
 
 
 def command_rows() -> Iterator[str]:

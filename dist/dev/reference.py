@@ -144,11 +144,12 @@ def _list_options() -> Iterator[str]:
 
 
 def _list_metrics() -> Iterator[str]:
-    rows = [
-        (f"`{sample.name}`", family.type, ", ".join(f"`{label}`" for label in sample.labels), family.documentation)
-        for family in sample_metrics()
-        for sample in family.samples[:1]
-    ]
+    rows = []
+    for family in sample_metrics():
+        if family.samples:
+            sample = family.samples[0]
+            labels = ", ".join(f"`{label}`" for label in sample.labels)
+            rows.append((f"`{sample.name}`", family.type, labels, family.documentation))
     return _make_table(("metric", "type", "labels", "meaning"), sorted(rows))
 
 

@@ -25,13 +25,19 @@ TEMPLATES: Final = (ROOT / "wesher/owner/report/page.html", ROOT / "wesher/owner
 
 def list_files() -> set[Path]:
     """Return the source files that the command needs."""
-    found, pending = set[Path](), [script.partition(":")[0] for script in PROJECT["scripts"].values()]
+    files: set[Path] = set()
+    pending = [script.partition(":")[0] for script in PROJECT["scripts"].values()]
     while pending:
-        base = ROOT.joinpath(*(name := pending.pop()).split("."))
-        for path in {path for path in (base.with_suffix(".py"), base / "__init__.py") if path.is_file()} - found:
-            found.add(path)
-            pending += filter(None, (name.rpartition(".")[0], *_list_imports(path)))
-    return found
+        name = pending.pop()
+        package = name.rpartition(".")[0]
+        base = ROOT.joinpath(*name.split("."))
+        for path in (base.with_suffix(".py"), base / "__init__.py"):
+            if path.is_file() and path not in files:
+                files.add(path)
+                if package:
+                    pending.append(package)
+                pending += _list_imports(path)
+    return files
 
 
 def _list_imports(path: Path) -> Iterator[str]:
