@@ -103,8 +103,12 @@ def _captured(transport: str) -> Iterator[bytes]:
     """Yield decrypted captures. Decompress three of four, because a fuzzer changes uncompressed bytes more easily."""
     for number, plain in enumerate(_sealed(transport)):
         inside = plain[5:] if plain[:1] == bytes([MessageType.HAS_CRC]) else plain
-        compressed = number % 4 and inside[:1] == bytes([MessageType.COMPRESS])
-        yield decompress_message(inside[1:], 1 << 16) if compressed else inside if number % 4 else plain
+        if number % 4 == 0:
+            yield plain
+        elif inside[:1] == bytes([MessageType.COMPRESS]):
+            yield decompress_message(inside[1:], 1 << 16)
+        else:
+            yield inside
 
 
 def _sealed(transport: str) -> Iterator[bytes]:
@@ -146,10 +150,17 @@ def _extensions() -> Iterator[bytes]:
     yield encode_extensions([ForgetMessage("\udc80", 0), ForgetMessage("n" * 255, 0xFFFF_FFFF)])
     yield encode_extensions(ForgetMessage(f"n{number}", number) for number in range(MAX_EXTENSION_MESSAGES))
     yield encode_extensions([HandshakeRequest()])
-    yield encode_extensions([RulesRequest("node-b"), RulesReport(bytes(32), True, False, (bytes(32),), (), ())])
+
+    wide_open = RulesReport(
+        bytes(32), is_wide_open=True, has_guests=False, owners=(bytes(32),), unsigned=(), accept_routes=()
+    )
+    yield encode_extensions([RulesRequest("node-b"), wide_open])
     routes = AcceptedRoute(ip_network("172.27.80.0/22"), ("hub1", "hub2")), AcceptedRoute(ip_network("fd00:7::/64"), ())
-    yield encode_extensions([RulesReport(bytes(32), False, True, (bytes(32),), ("go1", "go2"), routes)])
-    yield encode_extensions([TunnelRequest("node-b"), TunnelReport(5, 1, 2, 3, True, IPv4Address("192.0.2.1"), "weak")])
+    with_guests = replace(wide_open, is_wide_open=False, has_guests=True, unsigned=("go1", "go2"), accept_routes=routes)
+    yield encode_extensions([with_guests])
+
+    tunnel = TunnelReport(5, 1, 2, 3, is_tcp_open=True, source_ip=IPv4Address("192.0.2.1"), refusal="weak")
+    yield encode_extensions([TunnelRequest("node-b"), tunnel])
     yield encode_extensions(
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]
     )
@@ -230,12 +241,18 @@ def _lives() -> Iterator[bytes]:
         tape += b"\x07\1" + b"\x09\1" + text(exchanges[seed % len(exchanges)])
         tape += b"\x0d\3\1" + b"\x0c\2" + b"\x09\2" + text(exchanges[-seed]) + b"\6\xff" * 4
         yield tape + b"\x0d\0" + text(b"other") + b"\x0d\1" + b"\6\x80" * 3
-    alive, suspect, dead = b"\3\0\1\5\1\1\1", b"\3\2\1\5\2\1", b"\3\3\1\5\1\1"
+
+    alive = b"\3\0\1\5\1\1\1"
+    suspect = b"\3\2\1\5\2\1"
+    dead = b"\3\3\1\5\1\1"
     asked = [b"\6\x20" + b"\3" + bytes([kind, 1, 1, number, 1]) for number in range(6) for kind in (6, 7)]
     yield b"\0" + alive + b"".join(asked) + suspect + suspect + b"\6\xff" * 5
     yield b"\1" + alive + dead + b"\3\0\1\6\1\2\2" + b"\6\x40" * 20
-    asking = text(encode(PushPull(False, (), encode_extensions([HandshakeRequest()]))))
-    telling = text(encode(PushPull(False, (), encode_extensions([HandshakeReport((Handshake("b", 7),))]))))
+
+    request = encode_extensions([HandshakeRequest()])
+    report = encode_extensions([HandshakeReport((Handshake("b", 7),))])
+    asking = text(encode(PushPull(join=False, nodes=(), user_state=request)))
+    telling = text(encode(PushPull(join=False, nodes=(), user_state=report)))
     yield b"\0" + alive + b"\x07\1\x09\1" + asking + b"\x0d\4\0\1\7" + b"\x07\3\x09\3" + asking + b"\6\xff"
     yield b"\0" + alive + b"\x0d\4\1\1" + b"\x0c\2" + b"\x09\2" + telling + b"\x0d\4\1\1" + b"\6\xff" * 3
     yield b"\2" + alive + b"\3\5\1\0\2\1\1" + b"\3\6\1\0\1\1" + b"\6\xff" * 3
@@ -250,11 +267,12 @@ def _attacks() -> Iterator[bytes]:
 def _helper_messages() -> Iterator[bytes]:
     address = IPv4Address("10.1.2.3")
     peer = Peer(bytes(range(32)), IPv6Address("2001:db8::1"), address, "node-b")
-    for one in (peer, Owner().certify(peer), replace(peer, endpoint=address, relay_port=7946, is_reset=True)):
-        yield encode_request(Op.SET_PEER, one)
+    for variant in (peer, Owner().certify(peer), replace(peer, endpoint=address, relay_port=7946, is_reset=True)):
+        yield encode_request(Op.SET_PEER, variant)
     yield encode_request(Op.READ, Topic.LANS, 1)
     yield encode_request(Op.SET_ADDR, 3)
-    yield encode_request(Op.DROP_PEER, peer.public_key, True)
+    is_forgotten = True
+    yield encode_request(Op.DROP_PEER, peer.public_key, is_forgotten)
     yield encode_request(Op.WRITE_HOSTS)
     yield encode_request(Op.REVOKE, peer.public_key, bytes(64))
     yield encode_request(Op.BYE)
@@ -267,11 +285,17 @@ def _sessions() -> Iterator[bytes]:
     def set_peer(name: int, key: int, path: int = 0, place: int = 0, flags: int = 0) -> bytes:
         return bytes([4, name, key, path, place, flags])
 
-    address, write, restart, check, bye = b"\3\0", b"\x08", b"\x0a", b"\x0e", b"\x0f"
+    address = b"\3\0"
+    write = b"\x08"
+    restart = b"\x0a"
+    check = b"\x0e"
+    bye = b"\x0f"
     peers = b"".join(set_peer(number, number + 1, number % 3) for number in range(4))
     reads = b"".join(bytes([1, topic, 0]) for topic in Topic)
+
     for flags in range(8):
         yield bytes([flags]) + address + peers + write + reads + set_peer(0, 1, flags=201) + bye + address
+
     whole = b"\0" + address + peers + write
     for network in range(9):
         yield whole + bytes([12, network, 0]) + check + peers + write + b"\x0c\0\0" + check
@@ -282,6 +306,7 @@ def _sessions() -> Iterator[bytes]:
     for is_forgotten, wait in product((0, 1), (3, 10)):
         yield whole + bytes([7, 1, is_forgotten]) + write + bytes([2, wait]) + check
         yield whole + restart + bytes([2, wait]) + check + address + set_peer(0, 1, flags=16 * is_forgotten) + write
+
     for place in range(20):
         yield whole + bytes([3, place % 16]) + set_peer(4, 5, place, place, 4) + set_peer(1, 2, 128 + place) + check
     for name in range(4, 16):
@@ -291,11 +316,9 @@ def _sessions() -> Iterator[bytes]:
 
 
 def _hosts_files() -> Iterator[bytes]:
-    ours, other, old = (
-        hosts.OURS[0],
-        hosts.OURS[1].replace(b"wgoverlay", b"wgother"),
-        b"10.9.9.9 a # ! MANAGED AUTOMATICALLY !",
-    )
+    ours = hosts.OURS[0]
+    other = hosts.OURS[1].replace(b"wgoverlay", b"wgother")
+    old = b"10.9.9.9 a # ! MANAGED AUTOMATICALLY !"
     operator = b"127.0.0.1\tlocalhost\n# a comment\n192.0.2.1 Git git.corp # why\n"
     for alone in (b"\0", b"\1"):
         yield alone
@@ -323,30 +346,34 @@ def _answers() -> Iterator[bytes]:
         + b"ab" * 32
         + b"\nendpoint=%s\nlast_handshake_time_sec=%s\nrx_bytes=1\ntx_bytes=2\nallowed_ip=%s\n"
     )
-    own = b"private_key=" + b"5e" * 32 + b"\nlisten_port=51820\n"
-    one = own + peer % (b"192.0.2.1:51820", b"3", b"10.1.2.3/32")
-    two = one + peer.replace(b"ab", b"cd") % (b"[fe80::1%eth0]:1", b"18446744073709551616", b"fd00::1/64")
+    device = b"private_key=" + b"5e" * 32 + b"\nlisten_port=51820\n"
+    one_peer = device + peer % (b"192.0.2.1:51820", b"3", b"10.1.2.3/32")
+    two_peers = one_peer + peer.replace(b"ab", b"cd") % (b"[fe80::1%eth0]:1", b"18446744073709551616", b"fd00::1/64")
     for text in (
         b"",
-        own,
-        one,
-        two,
-        own.replace(b"5e" * 32, b"KEY"),
-        one.replace(b"ab" * 32, b"KEY"),
+        device,
+        one_peer,
+        two_peers,
+        device.replace(b"5e" * 32, b"KEY"),
+        one_peer.replace(b"ab" * 32, b"KEY"),
         b"listen_port=-1\n",
     ):
         for choice in (b"\0", b"\1"):
             yield choice + answer(text)
+
+    empty = answer(b"")
     yield b"\2" + pieces(b"errno=-22\n\n  ") + b"\3"
-    yield b"\2" + answer(b"") + b"\3" + answer(b"") + b"\4" + answer(b"") + b"\5" + answer(b"") + b"\0" + answer(one)
-    yield b"\0" + pieces(one) + b"\0\1" + answer(one) + answer(one) + b"\6" + answer(b"")
+    yield b"\2" + empty + b"\3" + empty + b"\4" + empty + b"\5" + empty + b"\0" + answer(one_peer)
+    yield b"\0" + pieces(one_peer) + b"\0\1" + answer(one_peer) + answer(one_peer) + b"\6" + empty
     yield b"\0" + pieces(b"errno=4096\n\n") + b"\1" + pieces(b"errno=KEY\n\n ")
 
 
 def _relayed() -> Iterator[bytes]:
     """Yield tapes on which two members talk, and another one interferes. targets/relay.py reads them."""
-    some, many = b"\0\0\x0f", b"\0\x0f\xff"
-    begin, answer = b"\2\0\1\2\1", b"\3\1\3\1"
+    some = b"\0\0\x0f"
+    many = b"\0\x0f\xff"
+    begin = b"\2\0\1\2\1"
+    answer = b"\3\1\3\1"
     talk = begin + answer + b"\5\0\3\0" + b"\5\1\1\0" + b"\4\1\1\0"
     steal = b"\2\2\1\2\1" + b"\3\2\3\1"
     for members in (some, many):

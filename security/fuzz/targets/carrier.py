@@ -13,8 +13,10 @@ from wesher.common.wire.errors import WireError
 
 def check(data: bytes) -> None:
     """The first byte is the size of the pieces in which the others arrive."""
-    size, stream = 1 + int.from_bytes(data[:1]), data[1:]
-    reader, packets = PacketReader(), []
+    size = 1 + int.from_bytes(data[:1])
+    stream = data[1:]
+    reader = PacketReader()
+    packets = []
     try:
         for start in range(0, len(stream), size):
             reader.feed(stream[start : start + size])

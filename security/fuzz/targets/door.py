@@ -93,11 +93,11 @@ MESSAGES: Final = (
     encode(Suspect(9, "victim", "known")),
     encode(Dead(9, "known", "known")),
     encode(ErrorReply("no")),
-    encode(PushPull(True, (Member.from_alive(_KNOWN.alive(9, OUTSIDE), 0.0).as_push_pull_entry(),))),
+    encode(PushPull(join=True, nodes=(Member.from_alive(_KNOWN.alive(9, OUTSIDE), 0.0).as_push_pull_entry(),))),
     encode(make_view_query(HANDSHAKE_REQUEST)),
     encode(make_view_query(_ADDRESS_REQUEST)),
-    *(encode(UserMessage(encode_extensions([one]))) for one in _EXTENSIONS),
-    *(encode(PushPull(False, (), encode_extensions([one]))) for one in _EXTENSIONS),
+    *(encode(UserMessage(encode_extensions([message]))) for message in _EXTENSIONS),
+    *(encode(PushPull(join=False, nodes=(), user_state=encode_extensions([message]))) for message in _EXTENSIONS),
     encode_knock(_THIEF.public_key),
     *(bytes(DoorAnswer(keys.chain, _FORGERIES)) for keys in _DISGUISES[:4]),
     encode_request(ApprovalRequest("known", _THIEF.public_key, _THIEF.gossip.public_key)),
@@ -112,11 +112,13 @@ _STEPS: Final = 16
 
 def check(data: bytes) -> None:
     """Attack one node until the tape ends."""
-    tape, network = Tape(data), Network()
+    tape = Tape(data)
+    network = Network()
     is_waiting = tape.number() % 2 == 1
     victim = network.start(make_keys("victim", None) if is_waiting else _VICTIM, *_SAVED)
     network.send(victim, _WELCOME, _KNOWN.at, _KNOWN.at.ip)
     assert victim.others == (set() if is_waiting else {"known", "third-node"})
+
     victim.events.clear()
     network.outsider = lambda request: _say(tape, request)
     before = _look_at(victim)
@@ -124,6 +126,7 @@ def check(data: bytes) -> None:
         for _ in range(_STEPS):
             if tape:
                 _move(network, victim, tape)
+
     assert _look_at(victim) == before
     for waiting in victim.node.list_waiting(network.now):
         parse_node_name(waiting.request.name)
@@ -169,7 +172,8 @@ def _check_door(request: bytes, answer: bytes | None) -> None:
 
 
 def _say(tape: Tape, request: bytes = b"") -> bytes:
-    kind, wrapping = tape.number(), tape.number() % WRAPPINGS
+    kind = tape.number()
+    wrapping = tape.number() % WRAPPINGS
     message = MESSAGES[kind] if kind < len(MESSAGES) else tape.text() or b"\0"
     if wrapping < 2:
         return compress_message(message) if wrapping else message
@@ -181,8 +185,8 @@ def _say(tape: Tape, request: bytes = b"") -> bytes:
 
 def _look_at(victim: GossipNode) -> object:
     node = victim.node
-    own = node.identity.endpoint, node.identity.is_reached, node.identity.other_reached_ip
-    return node.members(), victim.ownership.saved_statements, own, node.heard_at, node.queued_broadcasts
+    identity = node.identity.endpoint, node.identity.is_reached, node.identity.other_reached_ip
+    return node.members(), victim.ownership.saved_statements, identity, node.heard_at, node.queued_broadcasts
 
 
 def _is_harmless(event: Event, *, is_waiting: bool) -> bool:

@@ -10,6 +10,7 @@ Promises:
 """
 
 import json
+from collections.abc import Sequence
 
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.common.admission.statements import Statements
@@ -31,21 +32,33 @@ from wesher.common.wire.limits import MAX_EXTENSION_MESSAGES, MAX_HANDSHAKES, MA
 def check(data: bytes) -> None:
     """Check the extension messages of one payload."""
     try:
-        words = decode_extensions(data)
+        messages = decode_extensions(data)
     except WireError as error:
         assert error.code in {"empty", "truncated", "unsupported_type", "bad_name", "malformed", "too_many"}
         return
+
     assert is_extension_payload(data)
-    assert 1 <= len(words) <= MAX_EXTENSION_MESSAGES
-    told = [word.handshakes for word in words if isinstance(word, HandshakeReport)]
-    assert all(len(tunnels) <= MAX_HANDSHAKES for tunnels in told)
-    names = [word.node for word in words if isinstance(word, ForgetMessage)]
-    names += [tunnel.peer for tunnels in told for tunnel in tunnels]
-    assert all(0 < len(name.encode("utf-8", "surrogateescape")) <= MAX_NAME_BYTES for name in names)
-    assert encode_extensions(words) == data
-    for report in (word for word in words if isinstance(word, RulesReport)):
-        parse_json(json.dumps(rules_report_to_json(report)).encode(), ReportedRules)
+    assert 1 <= len(messages) <= MAX_EXTENSION_MESSAGES
+    _check_limits(messages)
+    assert encode_extensions(messages) == data
+
+    for message in messages:
+        if isinstance(message, RulesReport):
+            parse_json(json.dumps(rules_report_to_json(message)).encode(), ReportedRules)
+
     known = Statements()
-    for signed in (signed for word in words if isinstance(word, StatementList) for signed in word.statements):
-        known.add(signed)
-        assert not known.add(signed)
+    for message in messages:
+        if isinstance(message, StatementList):
+            for signed in message.statements:
+                known.add(signed)
+                assert not known.add(signed)
+
+
+def _check_limits(messages: Sequence[object]) -> None:
+    """Check the number of handshakes in each report, and the lengths of the nodes' names."""
+    names = [message.node for message in messages if isinstance(message, ForgetMessage)]
+    for message in messages:
+        if isinstance(message, HandshakeReport):
+            assert len(message.handshakes) <= MAX_HANDSHAKES
+            names += [handshake.peer for handshake in message.handshakes]
+    assert all(0 < len(name.encode("utf-8", "surrogateescape")) <= MAX_NAME_BYTES for name in names)

@@ -115,7 +115,9 @@ class Hosts(HostsFile):
     """A real hosts file that cannot be read or written when the tape says so."""
 
     def __init__(self, kernel: Kernel) -> None:
-        self.kernel, self.unreadable, self.file = kernel, False, open_file(OPERATOR)
+        self.kernel = kernel
+        self.unreadable = False
+        self.file = open_file(OPERATOR)
         super().__init__(self.file.fileno(), self.file.name, make_banner("wgoverlay"))
 
     @property
@@ -155,10 +157,13 @@ class Life:
             hosts_suffix=self.suffix,
             accept_routes=tuple(map(AcceptedSubnet, accepted)),
         )
+
         self.kernel = Kernel()
         self.hosts = Hosts(self.kernel)
         self.machine = FakeMachine(self.kernel, hosts=self.hosts)  # type: ignore[arg-type]
-        self.device, self.link = self.machine.device, self.machine.link
+        self.device = self.machine.device
+        self.link = self.machine.link
+
         self.now = 0.0
         self.sound = True
         self.broken = False
@@ -178,26 +183,11 @@ class Life:
         """Carry out the next choice of the tape. Return whether the helper continues."""
         self.judged = None
         match tape.number() % 16:
-            case 0:
-                return self.say(bytes([VERSION]) + tape.text())
-            case 1:
-                return self.say(encode_request(Op.READ, tape.number() % 6, tape.number()))
             case 2:
                 self.now += 4.0 ** (tape.number() % 11)
-            case 3:
-                return self.say(encode_request(Op.SET_ADDR, tape.number() % 17))
-            case 4 | 5 | 6:
-                return self.say(encode_request(Op.SET_PEER, _peer(tape)))
-            case 7:
-                return self.say(encode_request(Op.DROP_PEER, KEYS[tape.number() % len(KEYS)], tape.number() & 1))
-            case 8:
-                return self.say(encode_request(Op.WRITE_HOSTS))
-            case 9:
-                request = bytearray(encode_request(Op.SET_PEER, _peer(tape)))
-                request[1 + tape.number(2) % (len(request) - 1)] ^= tape.number()
-                return self.say(bytes(request))
-            case 10 if self.sound and not self.has_lost_routes:
-                self._start_helper()
+            case 10:
+                if self.sound and not self.has_lost_routes:
+                    self._start_helper()
             case 11:
                 self._break(tape.number())
             case 12:
@@ -209,8 +199,8 @@ class Life:
                 self._disturb(tape.number())
             case 14:
                 return self.look_after()
-            case 15:
-                return self.say(encode_request(Op.BYE))
+            case kind:
+                return self.say(_make_request(kind, tape))
         return True
 
     def _break(self, steps: int) -> None:
@@ -273,6 +263,7 @@ class Life:
             if self.broken or self.hosts.unreadable:
                 networks = self.link.around.networks
                 self.opened_blindly |= {ip for ip in blocked - self.link.blocked if any(ip in n for n in networks)}
+
         assert set(repaired) <= REPAIRS
         if not self.mesh.is_down:
             self.has_lost_routes = False
@@ -286,11 +277,13 @@ class Life:
         """Check the promises on the host."""
         assert self.hosts.content.startswith(OPERATOR), "the operator's bytes"
         self._look_at_lines()
+
         carried = {key: address for address, key in self.device.allowed.items() if isinstance(address, Address)}
         assert self.device.allowed.keys() <= {*carried.values(), *self.pinned.accepted_subnets}
         if not self.has_lost_routes:
             assert {*carried.values(), *self.link.routes, self.mesh.address} <= {*self.link.blocked, None}, "open"
         assert self.link.address in {None, *derived(OWN_NAME)}
+
         given = {(peer.public_key, peer.endpoint, peer.port) for peer in self.asked}
         for key, endpoint in self.device.peers.items():
             assert key != KEYS[0]
@@ -301,6 +294,7 @@ class Life:
         asked = {(peer.public_key, peer.overlay_addr) for peer in self.asked if peer.overlay_addr in derived(peer.name)}
         assert carried.items() <= asked
         assert len(self.mesh.peers.by_key) <= MOST
+
         if not self.sound or self.mesh.unconfirmed or self.mesh.is_down:
             return
         assert carried.keys() == self.device.peers.keys() == self.mesh.peers.by_key.keys()
@@ -325,6 +319,7 @@ class Life:
     def _look_at_lines(self) -> None:
         if not self.pinned.etc_hosts:
             assert self.hosts.content == OPERATOR
+
         known = {(str(peer.overlay_addr), peer.name.lower()) for peer in self.asked}
         seen = set()
         for line in self.hosts.content[len(OPERATOR) :].splitlines():
@@ -335,6 +330,7 @@ class Life:
             folded = name.lower()
             assert folded not in seen
             seen.add(folded)
+
             bare = folded.removesuffix(f".{self.suffix}") if self.suffix else folded
             assert {(address, folded), (address, bare)} & known, "a line that nobody asked for"
             assert not self.suffix or folded.endswith(f".{self.suffix}")
@@ -343,6 +339,7 @@ class Life:
             assert folded not in ("localhost", "wpad", "git", "git.corp", "self", "self.example", "node-z")
             assert not folded.startswith("ip6-")
             assert not folded.endswith(".localhost")
+
             if not self.has_lost_routes:
                 assert ip_address(address) in self.link.blocked | self.opened_blindly, "a name for an open address"
             holder = self.mesh.peers.by_address.get(ip_address(address))
@@ -360,14 +357,42 @@ class Life:
         self.hosts.file.close()
 
 
+def _make_request(kind: int, tape: Tape) -> bytes:
+    """Return the bytes to send to the helper, for those choices of `Life.step` that stand for a request."""
+    match kind:
+        case 0:
+            return bytes([VERSION]) + tape.text()
+        case 1:
+            return encode_request(Op.READ, tape.number() % 6, tape.number())
+        case 3:
+            return encode_request(Op.SET_ADDR, tape.number() % 17)
+        case 4 | 5 | 6:
+            return encode_request(Op.SET_PEER, _peer(tape))
+        case 7:
+            return encode_request(Op.DROP_PEER, KEYS[tape.number() % len(KEYS)], tape.number() & 1)
+        case 8:
+            return encode_request(Op.WRITE_HOSTS)
+        case 9:
+            request = bytearray(encode_request(Op.SET_PEER, _peer(tape)))
+            request[1 + tape.number(2) % (len(request) - 1)] ^= tape.number()
+            return bytes(request)
+        case _:  # 15
+            return encode_request(Op.BYE)
+
+
 def _peer(tape: Tape) -> Peer:
     name = NAMES[tape.number() % len(NAMES)]
     key = KEYS[tape.number() % len(KEYS)]
+
     way = tape.number()
-    endpoint, port = ENDPOINTS[way % len(ENDPOINTS)], 0
+    endpoint = ENDPOINTS[way % len(ENDPOINTS)]
+    port = 0
     if way >= 128:  # a relay, if a peer has this address
-        endpoint, port = NET.network_address + way % 16, 7946
-    place, flags = tape.number() % 20, tape.number()
+        endpoint = NET.network_address + way % 16
+        port = 7946
+
+    place = tape.number() % 20
+    flags = tape.number()
     other = IPv4Address("192.168.1.1") if place == 16 else NET.network_address + place % 16
     return Peer(
         key,

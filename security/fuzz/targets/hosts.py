@@ -36,24 +36,30 @@ def open_file(content: bytes) -> _TemporaryFileWrapper[bytes]:
 
 def check(data: bytes) -> None:
     """Read the file, write it twice, and clear it."""
-    alone, content = bool(data[:1] and data[0] & 1), data[1:]
+    alone = bool(data[:1] and data[0] & 1)
+    content = data[1:]
     with open_file(content) as file:
         path = Path(file.name)
         if alone:
             HostsFile(file.fileno(), file.name, OLD_BANNER).write({}, at_exit=True)
+
         hosts = HostsFile(file.fileno(), file.name, make_banner(INTERFACE))
         names = hosts.read_taken_names()
         assert all(name == name.lower() and name and set(name).isdisjoint(" \t\n\v\f\r\0#") for name in names)
+
         hosts.write(LINES)
         new = path.read_bytes()
         on = [line for line in _lines(new) if _is_ours(line, alone=alone) and not line.startswith(b"#")]
         assert sorted(on) == sorted(OURS), "our lines are not those asked for"
         assert hosts.read_taken_names() == names
+
         hosts.write(LINES)
         assert path.read_bytes() == new, "written twice is not written once"
+
         hosts.write({}, at_exit=True)
         kept = b"".join(line for line in _lines(content) if not _is_ours(line, alone=alone))
-        assert path.read_bytes() in (kept, kept + b"\n" * (not kept.endswith(b"\n"))), "a byte that is not ours"
+        ended = kept if kept.endswith(b"\n") else kept + b"\n"
+        assert path.read_bytes() in (kept, ended), "a byte that is not ours"
 
 
 def _lines(content: bytes) -> list[bytes]:

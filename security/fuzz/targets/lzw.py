@@ -20,7 +20,8 @@ from wesher.common.wire.lzw import decompress
 
 def check(data: bytes) -> None:
     """Check decompression and compression."""
-    limit, body = int.from_bytes(data[:2], "big"), data[2:]
+    limit = int.from_bytes(data[:2], "big")
+    body = data[2:]
     found = _quickly(body, limit)
     assert found == slowly(body, limit)
     assert found is None or len(found) <= limit
@@ -38,21 +39,29 @@ def _quickly(data: bytes, limit: int) -> bytes | None:
 
 def slowly(data: bytes, limit: int) -> bytes | None:
     """Return the decompressed bytes. If the stream is invalid, has no end or is longer than `limit`, return None."""
-    stream, at = int.from_bytes(data, "little"), 0
+    stream = int.from_bytes(data, "little")
+    at = 0
     out: list[int] = []
     chains: dict[int, tuple[int | None, int]] = {}  # code -> (code before, last byte)
-    since_clear, previous = 0, None
+    since_clear = 0
+    previous = None
+
     while True:
         width = min(12, max(9, (257 + since_clear).bit_length()))
         if at + width > 8 * len(data):
             return None
-        code, at = stream >> at & (1 << width) - 1, at + width
+        code = stream >> at & (1 << width) - 1
+        at += width
         since_clear += 1
+
         if code == 257:
             return bytes(out)
         if code == 256:
-            chains, since_clear, previous = {}, 0, None
+            chains = {}
+            since_clear = 0
+            previous = None
             continue
+
         if previous is not None and len(chains) < 4096 - 258:
             # The first byte of this code completes an entry. If the code is that entry itself, the code before has the
             # same first byte.
@@ -60,6 +69,7 @@ def slowly(data: bytes, limit: int) -> bytes | None:
             if not first:
                 return None
             chains[258 + len(chains)] = (previous, first[0])
+
         entry = _bytes(code, chains)
         if not entry:
             return None

@@ -145,6 +145,7 @@ class Life:
         assert 0 <= self.node.health_score < 8
         assert {*self.node.round_trips, *self.node.missed_pings} <= {member.name for member in members}
         assert len(self.node.counters) < _COUNTERS, "counters that strangers name"
+
         self.node.drain_events()
         for action in self.node.drain_actions():
             match action:
@@ -174,7 +175,10 @@ class Life:
         return number if number % 2 else self._dialled[number // 2 % len(self._dialled)]
 
     def _message(self, tape: Tape) -> Message:
-        kind, name, incarnation, number = tape.number() % 8, _name(tape), tape.number(), tape.number()
+        kind = tape.number() % 8
+        name = _name(tape)
+        incarnation = tape.number()
+        number = tape.number()
         match kind:
             case 0 | 1:
                 return Alive(incarnation, name, _place(tape).ip.packed, HERE.port, bytes([number % 4]))

@@ -35,7 +35,8 @@ _NONCE: Final = bytes(12)
 
 def check(data: bytes) -> None:
     """Check one datagram."""
-    mode, body = int.from_bytes(data[:1], "big"), data[1:]
+    mode = int.from_bytes(data[:1], "big")
+    body = data[1:]
     datagram = body if mode & RAW else RING.encrypt(_wrapped(mode, body), b"", _NONCE)
     if mode & PRINT:
         json.dumps(dissect_line(f"udp {datagram.hex()}", RING), allow_nan=False).encode("ascii")

@@ -30,9 +30,11 @@ _LIFETIME_S: Final = 180.0  # in which an index has one holder
 def check(data: bytes) -> None:
     """Run one relay until the tape ends."""
     tape = Tape(data)
-    relay, now = PacketRelay(51820), 1000.0
+    relay = PacketRelay(51820)
+    now = 1000.0
     hidden: set[Endpoint] = set()
     chosen: dict[bytes, tuple[Endpoint, float]] = {}
+
     for _ in range(_STEPS):
         if not tape:
             break
@@ -45,6 +47,7 @@ def check(data: bytes) -> None:
         if kind == WAIT:
             now += tape.number()
             continue
+
         source = NODES[tape.number() % len(NODES)]
         packet = tape.text() if kind == ANYTHING else _make_packet(kind, tape)
         receivers = relay.route(packet, source, now)
@@ -53,6 +56,7 @@ def check(data: bytes) -> None:
             continue
         assert set(receivers) <= hidden - {source}
         assert len(receivers) == 1
+
         held = {index: holder for index, (holder, end) in chosen.items() if now < end}
         index = packet[8:12] if packet[0] == RESPONSE - 1 else packet[4:8]
         assert packet[0] == INITIATION - 1 or receivers == [chosen[index][0]]

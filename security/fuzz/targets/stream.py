@@ -31,7 +31,9 @@ _NONCE: Final = bytes(12)
 
 def check(data: bytes) -> None:
     """Check one direction of a stream, in one piece and in many."""
-    mode, cut, body = int.from_bytes(data[:1], "big"), int.from_bytes(data[1:2], "big"), data[2:]
+    mode = int.from_bytes(data[:1], "big")
+    cut = int.from_bytes(data[1:2], "big")
+    body = data[2:]
     stream = body if mode & RAW else _sealed(compress_message(body) if mode & COMPRESS else body)
     if mode & PRINT:
         json.dumps(dissect_line(f"tcp {stream.hex()}", RING), allow_nan=False).encode("ascii")

@@ -26,9 +26,9 @@ def check(data: bytes) -> None:
     if isinstance(message, Offer):
         schedule = Schedule(is_lower_key=True)
         for now in (0.0, 1.0, 100.0):
-            own = schedule.complete(_OWN, now)
-            encode_traversal(own)
-            plan = schedule.plan(own, message, now)
+            our_offer = schedule.complete(_OWN, now)
+            encode_traversal(our_offer)
+            plan = schedule.plan(our_offer, message, now)
             if isinstance(plan, Attempt):
                 assert 0 <= plan.delay_s < plan.pause_s <= MAX_PAUSE_S
                 schedule.on_failed(now)

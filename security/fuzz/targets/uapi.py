@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import traceback
 from collections.abc import Callable
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
@@ -26,7 +27,7 @@ SECRET: Final = "5ec7e7" * 11
 MARK: Final = b"KEY"
 _GARBLED: Final = "wireguard-go does not answer correctly"
 _PEER: Final = Peer(bytes(range(32)), IPv4Address("192.0.2.1"), IPv4Address("10.1.2.3"), "node-b")
-_PINNED: Final = Pinned("self", IPv4Network("10.0.0.0/8"), "wgoverlay", 51820, 1420, 1000, 0, True)
+_PINNED: Final = Pinned("self", IPv4Network("10.0.0.0/8"), "wgoverlay", 51820, 1420, 1000, 0, etc_hosts=True)
 _STEPS: Final = 12
 
 
@@ -60,9 +61,9 @@ def check(data: bytes) -> None:
     tape = Tape(data)
     device = UserspaceDevice(Connection(tape), _PINNED)  # type: ignore[arg-type]
     asked: tuple[Callable[[], object], ...] = (
-        lambda: _check_reading(device),
-        lambda: device.set_peer(_PEER, [IPv4Network(_PEER.overlay_addr)], sets_endpoint=True, replaces_ips=True),
-        lambda: device.remove_peer(_PEER.public_key),
+        partial(_check_reading, device),
+        partial(device.set_peer, _PEER, [IPv4Network(_PEER.overlay_addr)], sets_endpoint=True, replaces_ips=True),
+        partial(device.remove_peer, _PEER.public_key),
         device.listen,
         device.clear,
     )
