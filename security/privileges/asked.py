@@ -79,7 +79,8 @@ def cannot_ask() -> str | None:
 
 
 class Stopped:
-    """The stopped main thread of a live process. Its calls ignore the seccomp filter until `suspend_filter(False)`."""
+    """The stopped main thread of a live process. Its calls ignore the seccomp filter until that is made active again
+    with `suspend_filter`."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -87,13 +88,13 @@ class Stopped:
         self._before = _Registers()
         _ptrace(_GETREGS, pid, ctypes.addressof(self._before))
         self._later: list[int] = []
-        self.suspend_filter(True)
+        self.suspend_filter(is_suspended=True)
         anywhere = (0, _PAGE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
         self._page = self.call("mmap", *anywhere)
 
-    def suspend_filter(self, suspended: bool) -> None:
+    def suspend_filter(self, *, is_suspended: bool) -> None:
         """Suspend the seccomp filter, or make it active again."""
-        _ptrace(_SETOPTIONS, self._pid, _O_SUSPEND_SECCOMP if suspended else 0)
+        _ptrace(_SETOPTIONS, self._pid, _O_SUSPEND_SECCOMP if is_suspended else 0)
 
     def call(self, name: str, *arguments: int | bytes) -> int:
         """Make one system call that does not block. Return its result, or the negative error number.
@@ -103,15 +104,20 @@ class Stopped:
         number = resolve_syscall_number(name)
         assert number is not None, name
         registers = _Registers.from_buffer_copy(self._before)
-        registers.rax, registers.orig_rax, registers.rip = number, _NO_CALL, self._step_at
+        registers.rax = number
+        registers.orig_rax = _NO_CALL
+        registers.rip = self._step_at
+
         free = 0
         for register, argument in zip(_ARGUMENTS, arguments, strict=False):
             if isinstance(argument, bytes):
                 self._write(free, argument)
-                value, free = self._page + free, free + len(argument)
+                value = self._page + free
+                free += len(argument)
             else:
                 value = argument & 0xFFFFFFFFFFFFFFFF
             setattr(registers, register, value)
+
         _ptrace(_SETREGS, self._pid, ctypes.addressof(registers))
         self._step()
         _ptrace(_GETREGS, self._pid, ctypes.addressof(registers))
@@ -134,7 +140,7 @@ class Stopped:
 
     def go_on(self) -> None:
         """Restore the process, let it continue, and send it the signals that came in the meantime."""
-        self.suspend_filter(True)
+        self.suspend_filter(is_suspended=True)
         self.call("munmap", self._page, _PAGE)
         _ptrace(_SETREGS, self._pid, ctypes.addressof(self._before))
         _ptrace(_DETACH, self._pid, 0)

@@ -10,7 +10,7 @@ import errno
 import fcntl
 import socket
 import termios
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import Final
@@ -164,32 +164,54 @@ def _told(line: Line) -> int:
 
 
 def _answer(profile: Profile, told: SyscallRule) -> str:
-    """Return the answer of `profile` to a call that matches `told`.
+    """Return the answer of `profile` to a call that matches `told`."""
+    row = _find_row(profile, told)
+    if row is None:
+        return KILLED
+    if row.error_number is None:
+        return CARRIED_OUT
+    if row.error_number == 0:
+        return NOT_DONE
+    return errno.errorcode[row.error_number]
+
+
+def _find_row(profile: Profile, told: SyscallRule) -> SyscallRule | None:
+    """Return the row of `profile` that decides a call that matches `told`, or None if there is none.
 
     The profile's identical row comes first, then a row that matches these values, then the row for any other call.
     """
-    values = {position: number for position, test, number in told.conditions if test == "=="}
     alike = [row for row in profile if row.syscall == told.syscall]
-    found = [row for row in alike if row.conditions == told.conditions] or [row for row in alike if holds(row, values)]
-    found = found or [row for row in profile if row.syscall == ANY_OTHER]
-    if not found:
-        return KILLED
-    answer = found[0].error_number
-    return CARRIED_OUT if answer is None else errno.errorcode[answer] if answer else NOT_DONE
+    for row in alike:
+        if row.conditions == told.conditions:
+            return row
+
+    values = {position: number for position, test, number in told.conditions if test == "=="}
+    for row in alike:
+        if holds(row, values):
+            return row
+
+    return next((row for row in profile if row.syscall == ANY_OTHER), None)
 
 
 def holds(row: SyscallRule, values: Mapping[int, int]) -> bool:
     """Return whether the row matches these arguments, by position. A missing argument matches no condition."""
-    tests: Mapping[Comparison, Callable[[int, int], bool]] = {
-        "==": lambda value, number: value == number,
-        "<": lambda value, number: value < number,
-        ">": lambda value, number: value > number,
-        "has": lambda value, number: value & number == number,
-        "lacks": lambda value, number: value & number == 0,
-    }
     return all(
-        position in values and tests[test](values[position], number) for position, test, number in row.conditions
+        position in values and _compare(values[position], test, number) for position, test, number in row.conditions
     )
+
+
+def _compare(value: int, test: Comparison, number: int) -> bool:
+    match test:
+        case "==":
+            return value == number
+        case "<":
+            return value < number
+        case ">":
+            return value > number
+        case "has":
+            return value & number == number
+        case "lacks":
+            return value & number == 0
 
 
 def condition(row: SyscallRule) -> Condition:

@@ -100,16 +100,15 @@ def cells(text: str) -> dict[str, Table]:
 
 def reconcile(seen: dict[str, Table], documented: dict[str, Table]) -> dict[str, Table]:
     """Return `seen` without what is particular to this kernel, so that one page is true for all of them."""
-    return {
-        title: {
-            row: {
-                name: _reconcile_cell(cell, documented.get(title, {}).get(row, {}).get(name))
-                for name, cell in said.items()
-            }
-            for row, said in table.items()
-        }
-        for title, table in seen.items()
-    }
+    return {title: _reconcile_table(table, documented.get(title, {})) for title, table in seen.items()}
+
+
+def _reconcile_table(seen: Table, documented: Table) -> Table:
+    table: Table = {}
+    for row, seen_cells in seen.items():
+        documented_cells = documented.get(row, {})
+        table[row] = {name: _reconcile_cell(cell, documented_cells.get(name)) for name, cell in seen_cells.items()}
+    return table
 
 
 def _reconcile_cell(seen: str | None, documented: str | None) -> str | None:

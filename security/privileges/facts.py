@@ -91,10 +91,14 @@ def _merged(launched: dict[str, str | None], split: dict[str, str | None]) -> di
     """Merge both layouts. The split layout has no log process, and its wireguard-go belongs to the administrator."""
     cells: dict[str, str | None] = {}
     for name in COLUMNS:
-        one, other = launched[name], split.get(name, launched[name])
-        if other == NOT_THERE:
-            other = one
-        cells[name] = None if one is None or other is None else one if one == other else one + SPLIT + other
+        launched_cell = launched[name]
+        split_cell = split.get(name, launched_cell)
+        if launched_cell is None or split_cell is None:
+            cells[name] = None
+        elif split_cell in (launched_cell, NOT_THERE):
+            cells[name] = launched_cell
+        else:
+            cells[name] = launched_cell + SPLIT + split_cell
     return cells
 
 
@@ -154,22 +158,43 @@ def _of_one(place: Place, name: str, pid: int) -> dict[str, dict[str, str | None
 
 
 def _told_by_proc(name: str, pid: int) -> dict[str, str | None]:
-    fields = {key: _one({_status(task)[key] for task in _tasks(pid)}) for key in _status(f"/proc/{pid}")}
-    own, filters = proc_status(os.getpid()), _filters(pid)
+    """Return the facts that /proc shows about a process."""
+    fields = _read_status_of_threads(pid)
+    our_status = proc_status(os.getpid())
+    filters = _filters(pid)
+    capabilities = {f"capabilities, {said}": _capabilities(fields[field], "") for field, said in _SETS.items()}
+    no_new_privs = "yes" if fields["NoNewPrivs"] == "1" else "no"
+    session = "its own" if os.getsid(pid) == pid else "as started"
+    terminal = "none" if _terminal(pid) == 0 else "the operator's"
     return {
         "uid": _owner(fields["Uid"]),
         "gid": _owner(fields["Gid"]),
         "other groups": fields["Groups"] or "none",
-        **{f"capabilities, {said}": _capabilities(fields[field], "") for field, said in _SETS.items()},
-        "capabilities, bounding set": _capabilities(fields["CapBnd"], own["CapBnd"]),
-        "no_new_privs": "yes" if fields["NoNewPrivs"] == "1" else "no",
-        "seccomp": "none" if filters == 0 else f"mode {fields['Seccomp']}, {filters} filter{'s' * (filters > 1)}",
-        "session": "its own" if os.getsid(pid) == pid else "as started",
-        "controlling terminal": "none" if _terminal(pid) == 0 else "the operator's",
+        **capabilities,
+        "capabilities, bounding set": _capabilities(fields["CapBnd"], our_status["CapBnd"]),
+        "no_new_privs": no_new_privs,
+        "seccomp": _describe_seccomp(fields["Seccomp"], filters),
+        "session": session,
+        "controlling terminal": terminal,
         "limits": _limits(pid),
         "descriptors": _given(pid) if name == "wireguard-go" else _descriptors(pid),
         "environment": _environment(pid),
     }
+
+
+def _read_status_of_threads(pid: int) -> dict[str, str]:
+    """Return the fields of the process's status, each with the values that its threads have."""
+    fields = {}
+    for key in _status(f"/proc/{pid}"):
+        fields[key] = _one({_status(task)[key] for task in _tasks(pid)})
+    return fields
+
+
+def _describe_seccomp(mode: str, filters: int) -> str:
+    if filters == 0:
+        return "none"
+    noun = "filters" if filters > 1 else "filter"
+    return f"mode {mode}, {filters} {noun}"
 
 
 def _filters(pid: int) -> int:
@@ -209,11 +234,13 @@ def _terminal(pid: int) -> int:
 
 def _limits(pid: int) -> str:
     """Return the hard limits. If a soft limit differs from the hard limit, return both."""
-    own, found = _soft_and_hard(os.getpid()), _soft_and_hard(pid)
-    if all(own[name][1] == found[name][1] for name in found):
+    our_limits = _soft_and_hard(os.getpid())
+    limits = _soft_and_hard(pid)
+    if all(our_limits[name][1] == limits[name][1] for name in limits):
         return "as started"
+
     by_value: dict[str, list[str]] = {}
-    for name, (soft, hard) in found.items():
+    for name, (soft, hard) in limits.items():
         said = hard if soft == hard else f"{soft} of {hard}"
         # The highest number of threads depends on the machine. The table says only whether threads are forbidden.
         by_value.setdefault("as started" if name == "NPROC" and hard != "0" else said, []).append(name)
@@ -265,21 +292,33 @@ def _asked(process: Stopped | None) -> dict[str, str | None]:
     """Return the facts that only prctl(2) shows."""
 
     def of(option: int, say: Callable[[int], str], *, there: bool = True) -> str | None:
-        return say(process.call("prctl", option, 0, 0, 0, 0)) if process is not None and there else None
+        if process is None or not there:
+            return None
+        return say(process.call("prctl", option, 0, 0, 0, 0))
+
+    def say_flag(answer: int) -> str:
+        return "no" if answer == 0 else "yes"
 
     has_mdwe = is_mdwe_supported()
     return {
         "securebits": of(_PR_GET_SECUREBITS, _securebits),
-        "dumpable": of(_PR_GET_DUMPABLE, lambda answer: "no" if answer == 0 else "yes"),
-        "MDWE": of(_PR_GET_MDWE, lambda answer: "no" if answer == 0 else "yes", there=has_mdwe),
+        "dumpable": of(_PR_GET_DUMPABLE, say_flag),
+        "MDWE": of(_PR_GET_MDWE, say_flag, there=has_mdwe),
     }
 
 
 def _securebits(bits: int) -> str:
     there = [name for index, name in enumerate(_SECUREBITS) if bits >> 2 * index & 1]
     locked = [name for index, name in enumerate(_SECUREBITS) if bits >> 2 * index + 1 & 1]
-    every = "all locked" if len(locked) == len(_SECUREBITS) else f"locked: {' '.join(locked)}" if locked else ""
-    return ", ".join(filter(None, (" ".join(there), every))) or "none"
+
+    parts = []
+    if there:
+        parts.append(" ".join(there))
+    if len(locked) == len(_SECUREBITS):
+        parts.append("all locked")
+    elif locked:
+        parts.append(f"locked: {' '.join(locked)}")
+    return ", ".join(parts) or "none"
 
 
 def _answers(witness: Witness | None, name: str) -> dict[str, dict[str, str | None]]:

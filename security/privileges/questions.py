@@ -100,17 +100,17 @@ def is_answered(profile: Profile, call: str, arguments: tuple[int | bytes, ...])
 
 def ask(witness: Witness, question: Question) -> str:
     """In the words above."""
-    witness.process.suspend_filter(True)
+    witness.process.suspend_filter(is_suspended=True)
     free = question(Witness(witness.node, witness.process, None, witness.others))
     if not free or witness.profile is None:
         return YES if free else NO
-    witness.process.suspend_filter(False)
+    witness.process.suspend_filter(is_suspended=False)
     try:
         return YES if question(witness) else ONLY_SECCOMP
     except Killed:
         return ONLY_SECCOMP
     finally:
-        witness.process.suspend_filter(True)
+        witness.process.suspend_filter(is_suspended=True)
 
 
 def _read(path: str) -> Question:
