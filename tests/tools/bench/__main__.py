@@ -40,6 +40,7 @@ def main() -> str | None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for the meshes that run side by side
     machine = inspect_machine()
     os.environ[CHOSEN] = machine.wireguard
+
     with TemporaryDirectory() as work:
         print("bench.sh: building", file=sys.stderr)
         try:
@@ -47,8 +48,10 @@ def main() -> str | None:
         except (CalledProcessError, OSError) as error:
             return f"bench.sh: cannot build or mount a release: {error}"
         os.environ["WESHER_BIN"] = contenders[0].path
+
         results = {contender.title: list[Result]() for contender in contenders}
-        rows, failures = [], []
+        rows = []
+        failures = []
         bar = click.progressbar(plan_batches(options, contenders), label="Measuring", file=sys.stderr)
         with open(options.output / "log.txt", "w", buffering=1) as log, redirect_stdout(log), bar as batches:
             for batch in batches:
@@ -57,6 +60,7 @@ def main() -> str | None:
                     failures += failed
                 rows = make_rows(results)
                 write_files(rows, failures, machine, options)  # each time, so that an interrupted run loses nothing
+
     print((options.output / "results.md").read_text(), end="")
     if not find_caveat(machine, options):
         from tests.tools.bench import plots
@@ -132,7 +136,12 @@ def parse_program(text: str) -> Path:
 
 
 def parse_names(text: str) -> list[str]:
-    names = [name for word in text.split(",") for name in (COMPARISON if word == "comparison" else [word])]
+    names: list[str] = []
+    for word in text.split(","):
+        if word == "comparison":
+            names += COMPARISON
+        else:
+            names.append(word)
     if not set(names) <= set(NAMES):
         raise argparse.ArgumentTypeError(f"choose among comparison, {', '.join(NAMES)}")
     return names
@@ -170,7 +179,8 @@ def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
 
 def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -> list[list[Turn]]:
     """Return the turns in the order of `--only`, in batches that run at the same time."""
-    measurements, batches = list_measurements(options.nodes, options.members), []
+    measurements = list_measurements(options.nodes, options.members)
+    batches = []
     for name in options.only:
         is_for, steps, quick, is_side_by_side = measurements[name]
         turns = list(take_turns(name, quick if options.quick else steps, list(filter(is_for, contenders))))

@@ -8,7 +8,7 @@ import json
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -33,29 +33,38 @@ MIN_SHARE: Final = 0.8
 """The share of the pings and push/pulls due that must have been answered. Timers run late on a busy machine."""
 
 
+def _make_members(count: int, claim: AddressClaim | None, taken_names: Sequence[str]) -> list[SilentMember]:
+    """Return up to `count` members whose overlay addresses differ from each other, and from those of `taken_names`."""
+    by_address = {overlay(member.name): replace(member, claim=claim) for member in make_silent_members(count)}
+    for name in taken_names:
+        by_address.pop(overlay(name), None)
+    return list(by_address.values())
+
+
 class Crowd:
     """`size` members on `machine`, including the one that has the machine's own address. They are wesher nodes with
     working tunnels or, as the worst case, Go nodes whose tunnels never work."""
 
     def __init__(self, machine: Node, node: Node, size: int, *, is_go: bool = False) -> None:
-        self._machine, self._node, self._is_go = machine, node, is_go
+        self._machine = machine
+        self._node = node
+        self._is_go = is_go
         claim = None if is_go else AddressClaim(0, seconds_since_2020())
-        own = SilentMember(machine.name, machine.address, claim)
-        by_address = {overlay(one.name): replace(one, claim=claim) for one in make_silent_members(size + SPARE_MEMBERS)}
-        others = [one for address, one in by_address.items() if address not in (overlay(node.name), overlay(own.name))]
-        self.members = [own, *others[: size - 1]]
-        self.spares = others[size - 1 :]
-        self._keys = {one.name: one.peer.public_key for one in (own, *others)}
+        announcer = SilentMember(machine.name, machine.address, claim)
+        played = _make_members(size + SPARE_MEMBERS, claim, taken_names=(node.name, announcer.name))
+        self.members = [announcer, *played[: size - 1]]
+        self.spares = played[size - 1 :]
+        self._keys = {member.name: member.peer.public_key for member in (announcer, *played)}
 
         machine.inside.ip(f"route add local {NETWORK} dev lo")
         # Through a gateway, because all namespaces share one neighbour table, of 1,024 entries by default.
         node.inside.ip(f"route add {NETWORK} via {machine.address}")
         if not is_go:
-            private_keys = {one.address: one.private_key.hex() for one in (own, *others)}
+            private_keys = {member.address: member.private_key.hex() for member in (announcer, *played)}
             machine.write("/run/keys.json", json.dumps(private_keys).encode())
             machine.write("/run/responder.py", RESPONDER.encode())
             machine.start_program(sys.executable, "/run/responder.py", "/run/keys.json")
-        start_announcer(machine, own, self.members[1:], ORDERS)
+        start_announcer(machine, announcer, self.members[1:], ORDERS)
         self._await(lambda: machine.run("ss", "-Hlx", "src", ORDERS).stdout, "the crowd listens")
 
     def meet(self) -> None:
@@ -88,19 +97,24 @@ class Crowd:
     @contextmanager
     def checking(self) -> Iterator[None]:
         """Assert that the members ping and push/pull as often as real ones during the block, and all stay alive."""
-        began, before = time.monotonic(), self._order("report")
+        began = time.monotonic()
+        before = self._order("report")
         yield
-        elapsed_s, after = time.monotonic() - began, self._order("report")
+        elapsed_s = time.monotonic() - began
+        after = self._order("report")
+
         mesh = SwimConfig.mesh()
         intervals_s = {
             "pings": mesh.probe_interval,
             "pulls": push_pull_interval(mesh.push_pull_interval, len(self.members) + SPARE_MEMBERS),
         }
         for what, interval_s in intervals_s.items():
-            answered, due = after[what] - before[what], int(MIN_SHARE * elapsed_s / interval_s)
+            answered = after[what] - before[what]
+            due = int(MIN_SHARE * elapsed_s / interval_s)
             assert answered >= due, (
                 f"the node answered {answered} {what} in {elapsed_s:.0f} s, instead of {due} or more"
             )
+
         strays = set(after["live"]) ^ {self._node.name, *(member.name for member in self.members)}
         assert not strays, f"gossip is wrong about whether these are alive: {sorted(strays)}"
         self.await_mesh()
@@ -126,7 +140,8 @@ class Crowd:
         self._assert_running()
 
     def _list_exited(self) -> list[str]:
-        return [one.last_words(10) for one in (*self._machine.daemons, *self._node.daemons) if not one.alive()]
+        daemons = (*self._machine.daemons, *self._node.daemons)
+        return [daemon.last_words(10) for daemon in daemons if not daemon.alive()]
 
     def _assert_running(self) -> None:
         assert not (exited := self._list_exited()), "\n".join(exited)

@@ -58,7 +58,8 @@ def measure_events(program: Contender, away_s: float, asleep_s: float, use_s: fl
         server, desk, laptop = lab.nodes
         make_server(server)
         Router(lab, [desk])
-        home, cafe = Router(lab), Router(lab)
+        home = Router(lab)
+        cafe = Router(lab)
         home.plug_in(laptop, HOME_ADDRESS, 24)
         program.start_mesh(server, [desk, laptop])
         daemon = laptop.daemons[-1]

@@ -53,7 +53,12 @@ def time_first_pings(laptop: Node, server: Node, desk: Node, began: float) -> di
     pings = {whom: laptop.start_program("sh", "-c", PING, node.name) for whom, node in targets.items()}
     with suppress(AssertionError):  # which is a result too
         until(lambda: all(map(read_exchanges, pings.values())), GIVE_UP_S, "both nodes answer")
-    return {
-        whom: exchanges[0].answered_at - began if (exchanges := read_exchanges(ping)) else f"{OVER}{GIVE_UP_S}"
-        for whom, ping in pings.items()
-    }
+
+    times: dict[str, float | str] = {}
+    for whom, ping in pings.items():
+        exchanges = read_exchanges(ping)
+        if exchanges:
+            times[whom] = exchanges[0].answered_at - began
+        else:
+            times[whom] = f"{OVER}{GIVE_UP_S}"
+    return times

@@ -53,18 +53,22 @@ def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Resul
         command = [Path(program.path).with_name("wesher-owner"), "--file=mesh.toml", "--key=owner"]
         environment = os.environ | {"PATH": f"{directory}:{os.environ['PATH']}"}
         subprocess.run([*command, "trust", "--yes"], cwd=directory, capture_output=True, check=True)
+
         costs = {}
         for verb, status in (("status", 4), ("report", 0), ("plan", 1)):
             began = time.monotonic()
             child = subprocess.run(
                 [*TIME, *command, verb], cwd=directory, env=environment, stdout=subprocess.PIPE, check=False
             )
-            elapsed_s, peak_kb = time.monotonic() - began, int(Path(directory, "peak").read_text())
+            elapsed_s = time.monotonic() - began
+            peak_kb = int(Path(directory, "peak").read_text())
             shown = {*re.findall(r"\w+", child.stdout.decode())}
             assert (child.returncode, shown >= {*names[: size - silent]}) == (status, True)
+
             yield Result(f"wesher-owner {verb}, s", elapsed_s, size, limit=MAX_TIME_S)
             yield Result(f"wesher-owner {verb}, MB", peak_kb / 1000, size, limit=MAX_MEMORY_MB)
             costs[verb] = {"time": elapsed_s, "memory": peak_kb}
+
         for what, cost in costs["report"].items():
             yield Result(
                 f"wesher-owner report to status, {what} ratio",
@@ -89,27 +93,28 @@ def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> Non
     (directory / "ssh").chmod(0o755)
     head = f'overlay-net = "{NET}"\nowners = ["{OWNER.line}"]\n["*"]\nallow = ["node1*:22"]\n'
     (directory / "mesh.toml").write_text(head + "".join(f'[{name}]\nssh = "{name}"\n' for name in names))
+
     members = [
         Member(name=Name(name), state="alive", address=NET[number], version="1.0.0-1", signer=OWNER.key, path="direct")
         for number, name in enumerate(names, start=1)
     ]
-    for own in members[: len(answering)]:
+    for host in members[: len(answering)]:
         running = Running(
             net=NET,
             owners=(OWNER.key,),
             unsigned="",
-            allow=f"node1*:22,node{int(own.address) % 10}*:443",
+            allow=f"node1*:22,node{int(host.address) % 10}*:443",
             public_key=OWNER.key,
             gossip_key=OWNER.key,
-            address=own.address,
+            address=host.address,
             is_hidden=False,
             is_approved=True,
-            members=tuple(one for one in members if one is not own),
+            members=tuple(member for member in members if member is not host),
         )
         answers = {
-            "GetFacts": Facts(version="1.0.0-1", name=own.name, is_member=True, settings=(), running=running),
+            "GetFacts": Facts(version="1.0.0-1", name=host.name, is_member=True, settings=(), running=running),
             "GetHealth": Health(problems=(), broken=()),
             "GetPlan": Plan(present=(("WESHER_ALLOW", ""),), digest="0" * 64),
         }
         for kind, answer in answers.items():
-            (directory / f"{own.name}.{kind}").write_bytes(encode(answer))
+            (directory / f"{host.name}.{kind}").write_bytes(encode(answer))

@@ -34,8 +34,10 @@ def measure_helper(program: Program, size: int, changes: int) -> Iterator[Result
         helper = start_for_crowd(program, node, size).pid
         until(lambda: overlay_addresses(node), 20, "the helper has answered")
         time.sleep(AFTERMATH_S)
+
         first_ms = measure_change(helper, crowd.meet, JOIN_S)
-        departures_ms, joins_ms = [], []
+        departures_ms = []
+        joins_ms = []
         with crowd.checking():
             for leaving, joining in zip(crowd.members[1 : changes + 1], crowd.spares, strict=False):
                 departures_ms.append(measure_change(helper, partial(crowd.leave, leaving)))
@@ -56,7 +58,8 @@ def pick_undisturbed(samples: Sequence[float]) -> float:
 
 def measure_change(pid: int, change: Callable[[], None], min_s: float = 0) -> float:
     """Return the milliseconds of CPU time that a change costs a process."""
-    began, before_s = time.monotonic(), read_cpu_seconds(pid)
+    began = time.monotonic()
+    before_s = read_cpu_seconds(pid)
     change()
     sleep_until(max(began + min_s, time.monotonic() + AFTERMATH_S))
     return 1000 * (read_cpu_seconds(pid) - before_s)
@@ -72,10 +75,12 @@ def measure_helper_start(program: Program) -> Iterator[Result]:
         began = read_cpu_seconds(running.pid)
         until(lambda: overlay_addresses(node), 20, "the helper has answered")
         answered = read_cpu_seconds(running.pid) - began
+
         until(lambda: "log process" in all_of(running) and running.agent_pid, 20, "all processes are there")
         log = all_of(running)["log process"]
         shell = int(proc_status(log)["PPid"])
         logging = read_proportional_memory(log) + read_proportional_memory(shell)
+
         yield Result("memory of the helper with all libraries, MB", read_resident_memory(running.pid) / 1000, limit=18)
         yield Result("memory of the log process and its shell, MB", logging / 1000, limit=3)
         yield Result("CPU time of the helper until it has an address, s", answered, limit=0.15)

@@ -49,7 +49,10 @@ def measure_idle_traffic(
     else:
         return
     traffic, memory = measure_laptops(start_mesh, size, settle_s, idle_s)
-    whose = f"an idle node behind NAT{', with an owner' * has_owner}"
+
+    whose = "an idle node behind NAT"
+    if has_owner:
+        whose += ", with an owner"
     yield Result(f"traffic of {whose}, MB/h", traffic, size)
     yield Result(f"anonymous memory of {whose}, MB", memory, size)
 
@@ -97,9 +100,12 @@ def measure_laptops(start_mesh: StartMesh, size: int, settle_s: float, idle_s: f
         for laptop, other in pairwise((*laptops, laptops[0])):  # so that all programs have used the same tunnels
             until(partial(laptop.ping, other.name), 60, f"{laptop.name} pings {other.name}")
         time.sleep(settle_s)
-        began, before = time.monotonic(), sum(map(count_ip_bytes, laptops))
+
+        began = time.monotonic()
+        before = sum(map(count_ip_bytes, laptops))
         time.sleep(idle_s)
-        hours, after = (time.monotonic() - began) / 3600, sum(map(count_ip_bytes, laptops))
+        hours = (time.monotonic() - began) / 3600
+        after = sum(map(count_ip_bytes, laptops))
         memory = sum(read_status_mb(pid, "RssAnon") for laptop in laptops for pid in list_processes(laptop))
         for laptop in laptops:
             assert laptop.ping(server.name, timeout=10), f"{laptop.name} has dropped out of the mesh"

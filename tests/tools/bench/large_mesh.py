@@ -34,7 +34,8 @@ def measure_large_join(program: Program, size: int) -> Iterator[Result]:
         began = time.perf_counter()
         start_for_crowd(program, node, size, "--join", machine.address)
         until(lambda: len(managed_names(node)) == size, 120, f"{size} members have names")
-        took_s, work_s = time.perf_counter() - began, cpu_seconds(node)
+        took_s = time.perf_counter() - began
+        work_s = cpu_seconds(node)
         crowd.await_mesh()
     yield Result("a node joins and has all names, s", took_s, size)
     yield Result("CPU time of the node until then, s", work_s, size)
@@ -53,15 +54,19 @@ def measure_large_mesh(
         crowd.await_mesh()
         joined_s = time.monotonic() - began
         time.sleep(min(SETTLE_S, interval_s))
+
         with crowd.checking():
-            began, before_s = time.monotonic(), cpu_seconds(node)
+            began = time.monotonic()
+            before_s = cpu_seconds(node)
             for number, member in enumerate(crowd.members[1 : restarts + 1]):
                 crowd.leave(member)
                 sleep_until(began + (number + 0.5) * interval_s)
                 crowd.join(member)
                 sleep_until(began + (number + 1) * interval_s)
-            minutes, work_s = (time.monotonic() - began) / 60, cpu_seconds(node) - before_s
+            minutes = (time.monotonic() - began) / 60
+            work_s = cpu_seconds(node) - before_s
             memory = read_memory(node)
+
     among = "Go members without working tunnels" if is_go else "members with working tunnels"
     if not is_go:
         yield Result("a node joins and all its tunnels have had a handshake, s", joined_s, size)

@@ -71,6 +71,14 @@ def can_relay(contender: Contender) -> bool:
     return is_usual(contender) and is_not_go(contender)
 
 
+def has_any_relay(contender: Contender) -> bool:
+    return can_relay(contender) or has_peer_relay(contender)
+
+
+def is_compared_in_nat_traversal(contender: Contender) -> bool:
+    return is_not_go(contender) and not has_peer_relay(contender)
+
+
 class Measurement(NamedTuple):
     """Short steps are listed several times, for a median. The `quick` ones only show that everything works."""
 
@@ -81,20 +89,14 @@ class Measurement(NamedTuple):
 
 
 def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Measurement]:
-    """`mesh_sizes` count real nodes, and `members` those that a crowd plays."""
-    meshes = [size for size in mesh_sizes for _ in range(3 if size <= SMALL else 1)]
-    joins = [*(size for size in JOIN_SIZES if size < members), members]
+    """Return the measurements by name. `mesh_sizes` count real nodes, and `members` those that a crowd plays."""
     return {
         "commands": Measurement(is_wesher, [measure_commands] * 7, [measure_commands]),
         "node": Measurement(is_wesher, [measure_node] * 21, [measure_node]),
         "throughput": Measurement(
             is_usual, [partial(measure_direct_transfer, seconds=5)] * 5, [partial(measure_direct_transfer, seconds=1)]
         ),
-        "mesh": Measurement(
-            is_wesher,
-            [partial(measure_mesh, size=size, idle_s=30) for size in meshes],
-            [partial(measure_mesh, size=size, idle_s=5) for size in (3, 6)],
-        ),
+        "mesh": _plan_meshes(mesh_sizes),
         "modules": Measurement(is_this_wesher, [measure_modules], [measure_modules]),
         "helper-start": Measurement(is_this_wesher, [measure_helper_start] * 3, [measure_helper_start]),
         "helper": Measurement(
@@ -102,11 +104,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             [partial(measure_helper, size=members, changes=5)] * 3,
             [partial(measure_helper, size=QUICK_MEMBERS, changes=1)],
         ),
-        "large-join": Measurement(
-            is_this_wesher,
-            [partial(measure_large_join, size=size) for size in joins for _ in range(3)],
-            [partial(measure_large_join, size=QUICK_MEMBERS)],
-        ),
+        "large-join": _plan_large_joins(members),
         "fleet": Measurement(
             is_this_wesher, [partial(measure_fleet, size=200, silent=5)], [partial(measure_fleet, size=8, silent=1)]
         ),
@@ -127,7 +125,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_side_by_side=True,
         ),
         "nat-traversal": Measurement(
-            lambda contender: is_not_go(contender) and not has_peer_relay(contender),
+            is_compared_in_nat_traversal,
             [
                 measure_quiet_pairs,
                 measure_busy_pairs,
@@ -143,7 +141,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_side_by_side=True,
         ),
         "relay": Measurement(
-            lambda contender: can_relay(contender) or has_peer_relay(contender),
+            has_any_relay,
             [partial(measure_relayed_transfer, seconds=5)] * 5,
             [partial(measure_relayed_transfer, seconds=1)],
         ),
@@ -155,24 +153,44 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         "relay-packet": Measurement(
             is_ours, [partial(measure_packet_cost, rounds=500)] * 3, [partial(measure_packet_cost, rounds=100)]
         ),
-        **{
-            name: Measurement(
-                can_relay,
-                [partial(measure_idle_traffic, size=size, has_owner=has) for has in (False, True)] * rounds,
-                [partial(measure_idle_traffic, size=4, has_owner=True, settle_s=0, idle_s=5)],
-                is_side_by_side=True,
-            )
-            for name, size, rounds in (("idle-traffic", 4, 5), ("idle-traffic-14", 14, 1))
-        },
-        **{
-            name: Measurement(
-                is_this_wesher,
-                [partial(measure_large_mesh, size=members, restarts=5, is_go=is_go)],
-                [partial(measure_large_mesh, size=QUICK_MEMBERS, restarts=1, is_go=is_go, interval_s=8)],
-            )
-            for name, is_go in (("large-mesh", False), ("large-go-mesh", True))
-        },
+        "idle-traffic": _plan_idle_traffic(size=4, rounds=5),
+        "idle-traffic-14": _plan_idle_traffic(size=14, rounds=1),
+        "large-mesh": _plan_large_mesh(members, is_go=False),
+        "large-go-mesh": _plan_large_mesh(members, is_go=True),
     }
+
+
+def _plan_meshes(sizes: Sequence[int]) -> Measurement:
+    steps: list[Step] = []
+    for size in sizes:
+        rounds = 3 if size <= SMALL else 1
+        steps += [partial(measure_mesh, size=size, idle_s=30)] * rounds
+    return Measurement(is_wesher, steps, [partial(measure_mesh, size=size, idle_s=5) for size in (3, 6)])
+
+
+def _plan_large_joins(members: int) -> Measurement:
+    smaller_sizes = [size for size in JOIN_SIZES if size < members]
+    steps: list[Step] = []
+    for size in (*smaller_sizes, members):
+        steps += [partial(measure_large_join, size=size)] * 3
+    return Measurement(is_this_wesher, steps, [partial(measure_large_join, size=QUICK_MEMBERS)])
+
+
+def _plan_idle_traffic(size: int, rounds: int) -> Measurement:
+    return Measurement(
+        can_relay,
+        [partial(measure_idle_traffic, size=size, has_owner=has_owner) for has_owner in (False, True)] * rounds,
+        [partial(measure_idle_traffic, size=4, has_owner=True, settle_s=0, idle_s=5)],
+        is_side_by_side=True,
+    )
+
+
+def _plan_large_mesh(members: int, *, is_go: bool) -> Measurement:
+    return Measurement(
+        is_this_wesher,
+        [partial(measure_large_mesh, size=members, restarts=5, is_go=is_go)],
+        [partial(measure_large_mesh, size=QUICK_MEMBERS, restarts=1, is_go=is_go, interval_s=8)],
+    )
 
 
 class Turn(NamedTuple):
@@ -185,7 +203,8 @@ def take_turns(name: str, steps: Iterable[Step], contenders: Sequence[Contender]
     """Have all contenders take a step before the next one, because the speed of a machine changes. Every other step
     goes in reverse order, so that a steady drift favours none of them."""
     for number, step in enumerate(steps):
-        for contender in reversed(contenders) if number % 2 else contenders:
+        order = reversed(contenders) if number % 2 else contenders
+        for contender in order:
             yield Turn(name, step, contender)
 
 

@@ -42,9 +42,11 @@ RELAYED: Final = "relayed"
 class _Pings:
     """Pings from the machine behind one router to the machine behind another."""
 
-    def __init__(self, backbone: Backbone, one: Router, other: Router, every: float) -> None:
-        self._backbone, self._routers, self._began_at = backbone, (one, other), time.time()
-        self._ping = one.nodes[0].start_program("ping", "-nD", "-i", str(every), other.nodes[0].name)
+    def __init__(self, backbone: Backbone, source: Router, target: Router, every: float) -> None:
+        self._backbone = backbone
+        self._routers = (source, target)
+        self._began_at = time.time()
+        self._ping = source.nodes[0].start_program("ping", "-nD", "-i", str(every), target.nodes[0].name)
 
     @property
     def exchanges(self) -> list[Exchange]:
@@ -73,9 +75,11 @@ def measure_quiet_pairs(program: Contender) -> Iterator[Result]:
             time.sleep(STAGGER_S)
         time.sleep(WATCH_S)
         times = {pair: pings.judge() for pair, pings in streams.items()}
+
     direct = [seconds for seconds in times.values() if not isinstance(seconds, str)]
     in_time = sum(seconds <= DIRECT_WITHIN_S for seconds in direct)
-    yield Result(f"pairs of routers with a tunnel, of {len(times)}", sum(one != NO_TUNNEL for one in times.values()))
+    with_tunnel = sum(verdict != NO_TUNNEL for verdict in times.values())
+    yield Result(f"pairs of routers with a tunnel, of {len(times)}", with_tunnel)
     yield Result(f"pairs of routers that are direct within {DIRECT_WITHIN_S} s, of {len(times)}", in_time, aim=14)
     for pair, seconds in times.items():
         yield Result(f"  {pair}: direct after, s", seconds)
@@ -116,7 +120,10 @@ def _start_pairs(program: Contender) -> Iterator[dict[str, Callable[[float], _Pi
             program.start_mesh(server, laptops)
             time.sleep(SETTLE_S)
             pairs = combinations_with_replacement(KINDS, 2)
-            yield {f"{one}, {other}": partial(_Pings, backbone, left[one], right[other]) for one, other in pairs}
+            yield {
+                f"{source}, {target}": partial(_Pings, backbone, left[source], right[target])
+                for source, target in pairs
+            }
 
 
 def measure_two_homes(program: Contender, kind: Kind, seconds: int = 3) -> Iterator[Result]:
@@ -130,7 +137,9 @@ def measure_two_homes(program: Contender, kind: Kind, seconds: int = 3) -> Itera
             verdict, exchanges = _load_tunnel(_Pings(backbone, *routers, BUSY_PING_S))
         if verdict == NO_TUNNEL:
             return
-        path, latest = verdict if isinstance(verdict, str) else "direct", exchanges[-200:]
+
+        path = verdict if isinstance(verdict, str) else "direct"
+        latest = exchanges[-200:]
         yield Result(f"round trip between two homes, {path}, ms", median(end - start for start, end in latest) * 1000)
         for _ in range(3):  # without the delay, whose thread would be the bottleneck
             yield Result(f"TCP between two homes, {path}, Mbit/s", run_iperf(laptop, desk, seconds))

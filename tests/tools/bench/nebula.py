@@ -55,7 +55,8 @@ class Nebula:
                 files = {"ca": "ca.crt", "cert": f"{node.name}.crt", "key": f"{node.name}.key"}
                 pki = {field: Path(directory, name).read_text() for field, name in files.items()}
                 node.write(CONFIG_FILE, json.dumps({"pki": pki, **self._configure(node, server)}).encode())
-                node.write_hosts("".join(f"{_get_address(one)} {one.name}\n" for one in (server, *laptops)).encode())
+                hosts = "".join(f"{_get_address(member)} {member.name}\n" for member in (server, *laptops))
+                node.write_hosts(hosts.encode())
         self.start_laptop(server, server)
         until(lambda: server.run("ss", "-Hlun").stdout, 20, "the lighthouse listens")
 
@@ -64,12 +65,14 @@ class Nebula:
 
     def _configure(self, node: Node, server: Node) -> dict[str, Any]:
         lighthouses = [] if node is server else [_get_address(server)]
+        port = PORT if node is server else 0  # as it recommends for laptops
+        relay = {"am_relay": node is server, "relays": lighthouses} if self.has_relay else {}
         return {
             "static_host_map": {address: [f"{server.address}:{PORT}"] for address in lighthouses},
             "lighthouse": {"am_lighthouse": node is server, "hosts": lighthouses},
-            "listen": {"host": "::", "port": PORT if node is server else 0},  # as it recommends for laptops
+            "listen": {"host": "::", "port": port},
             "punchy": {"punch": True, "respond": True},
-            "relay": {"am_relay": node is server, "relays": lighthouses} if self.has_relay else {},
+            "relay": relay,
             "tun": {"dev": "nebula1"},
             "firewall": {"inbound": _EVERYTHING, "outbound": _EVERYTHING},
         }

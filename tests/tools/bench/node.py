@@ -126,8 +126,9 @@ def measure_node(program: Program) -> Iterator[Result]:
         memory = read_memory(node)
         total = sum(memory.values()) - memory.get("wireguard-go", 0)
         yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
-        for role, size in () if program.is_go else memory.items():
-            yield Result(f"  {role}, MB", size)
+        if not program.is_go:
+            for role, size in memory.items():
+                yield Result(f"  {role}, MB", size)
 
 
 def run_iperf(sender: Node, receiver: Node, seconds: int, *options: str) -> float:
@@ -153,9 +154,11 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
         yield Result("all nodes start at once and have all peers, s", took, size)
 
         time.sleep(SETTLE_S)
-        work, sent = cpu_seconds(*lab.nodes), sent_bytes(*lab.nodes)
+        work_before = cpu_seconds(*lab.nodes)
+        sent_before = sent_bytes(*lab.nodes)
         time.sleep(idle_s)
-        work, sent = cpu_seconds(*lab.nodes) - work, sent_bytes(*lab.nodes) - sent
+        work = cpu_seconds(*lab.nodes) - work_before
+        sent = sent_bytes(*lab.nodes) - sent_before
         assert_all_have_peers(lab.nodes)
         minutes = size * idle_s / 60
         yield Result("CPU time of an idle node in a minute, s", work / minutes, size)

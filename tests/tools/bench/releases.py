@@ -58,10 +58,12 @@ def provide_releases(checkouts: Sequence[Path], work: Path) -> list[Release]:
 
 def build(checkout: Path, number: int, work: Path) -> Release:
     """Build a release, and unpack it below `work`. It only runs once that is laid over /opt."""
-    output, inputs = work / f"out-{number}", INPUTS / hash_dependencies(checkout)
+    output = work / f"out-{number}"
+    inputs = INPUTS / hash_dependencies(checkout)
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     options = ["--output", output, "--inputs", inputs, "--number", str(number)]
     subprocess.run([checkout / "dist/build.sh", *options, architecture, "run"], stdout=subprocess.DEVNULL, check=True)
+
     (installer,) = output.glob("*.run")
     header, _, archive = installer.read_bytes().partition(b"\n#archive\n")
     (home,) = re.findall(r"^home=(.+)$", header.decode(), re.MULTILINE)

@@ -48,8 +48,10 @@ def kdf(chaining_key: bytes, data: bytes) -> tuple[bytes, bytes, bytes]:
 
 def accept(initiation: bytes, private_key: bytes, own_index: bytes) -> tuple[bytes, Session]:
     """Return the response to a handshake initiation, and the session that it begins."""
-    their_index, their_ephemeral = initiation[4:8], initiation[8:40]
-    encrypted_static, encrypted_timestamp = initiation[40:88], initiation[88:116]
+    their_index = initiation[4:8]
+    their_ephemeral = initiation[8:40]
+    encrypted_static = initiation[40:88]
+    encrypted_timestamp = initiation[88:116]
 
     chaining_key = transcript = blake2s(b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s")
     for part in (b"WireGuard v1 zx2c4 Jason@zx2c4.com", derive_public_key(private_key), their_ephemeral):
@@ -85,6 +87,7 @@ def main() -> None:
     udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
     udp.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, BUFFER_BYTES)
     udp.bind(("", PORT))
+
     while True:
         packet, [(_, _, info)], _, sender = udp.recvmsg(2048, socket.CMSG_SPACE(12))
         member = info[8:12]  # the address that the packet was sent to

@@ -71,7 +71,8 @@ def is_number(cell: object) -> bool:
 def list_violations(rows: Iterable[Row]) -> Iterator[str]:
     """Describe each value that is beyond its limit. A missing value counts too, since it can't be said to meet one."""
     for row in rows:
-        value, limit = row[OURS], row["limit"]
+        value = row[OURS]
+        limit = row["limit"]
         if limit is not None and not (is_number(value) and value <= limit):
             yield f"{row['what']}: ours is {show(value) or 'missing'}, and the limit is {show(limit)}"
 
@@ -80,12 +81,25 @@ def make_table(rows: Sequence[Row]) -> str:
     """Return the rows as a table in Markdown. Columns without a value are left out."""
     if not rows:
         return "Nothing was measured."
-    titles = [title for title in rows[0] if title != ROUNDS and any(row[title] is not None for row in rows)]
-    cells = [titles, ["---"] * len(titles), *([show(row[title]) for title in titles] for row in rows)]
+
+    titles = [title for title in rows[0] if title != ROUNDS and _has_value(rows, title)]
+    cells = [titles, ["---"] * len(titles)]
+    for row in rows:
+        cells.append([show(row[title]) for title in titles])
+
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in cells)
 
 
+def _has_value(rows: Sequence[Row], title: str) -> bool:
+    return any(row[title] is not None for row in rows)
+
+
 def show(cell: str | float | None) -> str:
     """Return a text without a change, and a number with three significant digits."""
-    return cell if isinstance(cell, str) else "" if cell is None else f"{float(f'{cell:.3g}'):g}"
+    if isinstance(cell, str):
+        return cell
+    if cell is None:
+        return ""
+    rounded = float(f"{cell:.3g}")
+    return f"{rounded:g}"

@@ -39,7 +39,8 @@ class Tailscale:
     @property
     def title(self) -> str:
         version = subprocess.check_output([self.path, "--version"], text=True).split()[0]
-        return f"{TAILSCALE} {version}{', peer relay' * self.has_peer_relay}"
+        variant = ", peer relay" if self.has_peer_relay else ""
+        return f"{TAILSCALE} {version}{variant}"
 
     def start_mesh(self, server: Node, laptops: Sequence[Node]) -> None:
         """Start a mesh that `server` coordinates, and wait until every laptop pings that."""
@@ -57,7 +58,8 @@ class Tailscale:
         for node in (server, *laptops):
             node.write(_CERTIFICATE, server.read(_CERTIFICATE))
             node.write(_LOGIN, json.dumps({**login, "acceptDNS": False, "locked": False}).encode())
-            node.write_hosts("".join(f"{_get_address(one)} {one.name}\n" for one in (server, *laptops)).encode())
+            hosts = "".join(f"{_get_address(member)} {member.name}\n" for member in (server, *laptops))
+            node.write_hosts(hosts.encode())
         self.start_laptop(server, server)
         self._await_address(server)
         if self.has_peer_relay:
@@ -71,10 +73,15 @@ class Tailscale:
 
     def await_path(self, node: Node, other: Node, *, is_direct: bool) -> None:
         """Every tunnel starts on DERP, so a transfer that began at once wouldn't show the speed of a better path."""
-        path = "" if is_direct else "peer-relay" if self.has_peer_relay else "DERP"
+        if is_direct:
+            path = "direct"
+            mark = f":{PORT} in"
+        else:
+            path = "peer-relay" if self.has_peer_relay else "DERP"
+            mark = f"via {path}"
+
         ping = partial(node.run, self._find("tailscale"), "ping", "--c=1", _get_address(other), check=False)
-        mark = f"via {path}" if path else f":{PORT} in"
-        until(lambda: mark in ping().stdout, 60, f"the path is {path or 'direct'}", 0.2)
+        until(lambda: mark in ping().stdout, 60, f"the path is {path}", 0.2)
 
     def _start_headscale(self, server: Node) -> str:
         """Return a key with which any number of nodes can log in."""

@@ -40,6 +40,7 @@ def measure_direct_transfer(program: Contender, seconds: int) -> Iterator[Result
         if isinstance(program, Tailscale):
             program.await_path(node, member, is_direct=True)
         time.sleep(SETTLE_S)
+
         memory = read_memory(node)
         yield Result("memory of an idle node, MB", sum(memory.values()))
         if "wireguard-go" in memory:
