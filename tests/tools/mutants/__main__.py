@@ -30,13 +30,16 @@ def main() -> int:
         mutant = verdict.mutant
         excuse = next((pattern for pattern in rules.excuses if fnmatchcase(mutant.name, f"*.{pattern}")), None)
         if verdict.noticed_by is not None:
-            result, why = "noticed", f"by {verdict.noticed_by.rpartition('/')[2]} {verdict.how}"
+            result = "noticed"
+            why = f"by {verdict.noticed_by.rpartition('/')[2]} {verdict.how}"
         elif excuse is not None:
-            result, why = "excused", rules.excuses[excuse]
+            result = "excused"
+            why = rules.excuses[excuse]
             unused.pop(excuse, None)
         else:
             place = f"{os.path.relpath(source_file(mutant.module))}:{mutant.lines[0]}"
-            result, why = "SURVIVED", f"{place}, {verdict.tests} tests run it"
+            result = "SURVIVED"
+            why = f"{place}, {verdict.tests} tests run it"
         counts[result] += 1
         print(f"{result:8} {mutant.name}\n    {why}", flush=True)
 
@@ -45,8 +48,10 @@ def main() -> int:
     except TestsFail as failure:
         print(f"tests.tools.mutants: error: {failure}", file=sys.stderr)
         return 2
-    for pattern in unused if options.sample is None and not options.only else ():
-        print(f"no mutant needs the excuse {pattern!r}")
+
+    if options.sample is None and not options.only:
+        for pattern in unused:
+            print(f"no mutant needs the excuse {pattern!r}")
     print(f"{len(chosen)} mutants:", ", ".join(f"{count} {result}" for result, count in sorted(counts.items())))
     return 1 if counts["SURVIVED"] else 0
 

@@ -136,8 +136,10 @@ def mutants(
                 for new in _alternatives(node, place, enums, is_constructor=is_constructor)
             ]
             yield from _named(module, tree, function, found)
-    for table, assignment in _tables(tree) if tables else ():
-        yield from _named(module, tree, table, list(_of_table(assignment, enums)))
+
+    if tables:
+        for table, assignment in _tables(tree):
+            yield from _named(module, tree, table, list(_of_table(assignment, enums)))
 
 
 def _named(
@@ -146,7 +148,8 @@ def _named(
     for place, node, new in found:
         whole = ast.fix_missing_locations(ast.copy_location(new, node))
         lines = (node.lineno, node.end_lineno or node.lineno)
-        before, after = ast.unparse(node), ast.unparse(whole)
+        before = ast.unparse(node)
+        after = ast.unparse(whole)
         yield Mutant(module, function, lines, before, after, _tree=tree, _place=place, _new=whole)
 
 
@@ -197,6 +200,16 @@ def _nodes(parent: ast.AST) -> Iterator[tuple[_Place, ast.expr | ast.stmt]]:
 def _alternatives(
     node: ast.expr | ast.stmt, place: _Place, enums: dict[str, EnumMeta], *, is_constructor: bool
 ) -> Iterator[ast.AST]:
+    """Yield each node that can take the place of `node` in a mutant."""
+    yield from _vary_logic(node)
+    yield from _vary_value(node, enums)
+    yield from _vary_statement(node, enums, is_constructor=is_constructor)
+    if place.is_condition and isinstance(node, (ast.Name, ast.Attribute, ast.Call)):
+        yield ast.UnaryOp(ast.Not(), node)
+
+
+def _vary_logic(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the changes of a comparison, of `and`, `or` and `not`, and of the functions in CALLS."""
     match node:
         case ast.Compare(left, ops, comparators):
             yield from _comparisons(left, ops, comparators)
@@ -205,30 +218,40 @@ def _alternatives(
             for index in range(len(values)):
                 rest = _without(values, index)
                 yield ast.BoolOp(op, rest) if len(rest) > 1 else rest[0]
-        case ast.UnaryOp((ast.Not() | ast.USub()), operand):
+        case ast.UnaryOp(ast.Not(), operand):
             yield operand
         case ast.Call(ast.Name(name), args, keywords) if name in CALLS:
             yield ast.Call(ast.Name(CALLS[name], ast.Load()), args, keywords)
+
+
+def _vary_value(node: ast.AST, enums: dict[str, EnumMeta]) -> Iterator[ast.AST]:
+    """Yield the changes of a constant, of arithmetic, of a text, and of a member of an enumeration."""
+    match node:
         case ast.Constant(bool(value)):
             yield ast.Constant(not value)
         case ast.Constant(int(value) | float(value)):
             yield ast.Constant(value + 1)
             yield ast.Constant(value - 1)
-        case ast.BinOp(left, ast.Mod(), _):
-            yield left
+        case ast.UnaryOp(ast.USub(), operand) | ast.BinOp(operand, ast.Mod(), _):
+            yield operand
         case ast.Call(ast.Attribute(text, "lower"), []):
             yield text
         case ast.Subscript(whole, ast.Slice(), ast.Load()):
             yield whole
         case ast.BinOp(left, op, right) if type(op) in ARITHMETIC:
             yield ast.BinOp(left, ARITHMETIC[type(op)](), right)
-        case ast.AugAssign(target, op, value) if type(op) in ARITHMETIC:
-            yield ast.AugAssign(target, ARITHMETIC[type(op)](), value)
-            yield ast.Pass()
         case ast.Attribute(ast.Name(enum), attr, context) if enum in enums:
             for other in enums[enum].__members__:
                 if other != attr:
                     yield ast.Attribute(ast.Name(enum, ast.Load()), other, context)
+
+
+def _vary_statement(node: ast.AST, enums: dict[str, EnumMeta], *, is_constructor: bool) -> Iterator[ast.AST]:
+    """Yield the changes of a statement, most of which replace it with `pass`."""
+    match node:
+        case ast.AugAssign(target, op, value) if type(op) in ARITHMETIC:
+            yield ast.AugAssign(target, ARITHMETIC[type(op)](), value)
+            yield ast.Pass()
         case ast.Expr(ast.Call(ast.Attribute(ast.Call(ast.Name("super"))))):
             return  # without `super`, the closure changes, so the new code would not fit the function
         case ast.Expr(ast.Call()) | ast.Delete() | ast.Raise():
@@ -237,8 +260,6 @@ def _alternatives(
             yield ast.Pass()
         case ast.Assign([ast.Attribute() | ast.Subscript()]) if not is_constructor:
             yield ast.Pass()
-    if place.is_condition and isinstance(node, (ast.Name, ast.Attribute, ast.Call)):
-        yield ast.UnaryOp(ast.Not(), node)
 
 
 def _comparisons(left: ast.expr, ops: list[ast.cmpop], comparators: list[ast.expr]) -> Iterator[ast.Compare]:
@@ -270,6 +291,7 @@ def _of_table(
         for node in types
         if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Name) and node.slice.id in enums
     ]
+
     for place, node in (_Place(assignment, "value", None), assignment.value), *_nodes(assignment.value):
         match place.parent, place.name:
             case ast.Tuple(), "elts":
@@ -279,6 +301,7 @@ def _of_table(
                     toggled = ast.Set([ast.Attribute(ast.Name(enum, ast.Load()), member, ast.Load())])
                     assert isinstance(node, ast.expr)
                     yield place, node, ast.BinOp(node, ast.BitXor(), toggled)
+
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
             for text in _texts(node.value):
                 yield place, node, ast.Constant(text)

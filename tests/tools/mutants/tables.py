@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import importlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache
 from types import FunctionType
 from typing import Any
@@ -26,6 +26,7 @@ def apply_mutant(mutant: Mutant) -> None:
     for statement in mutant.source().body:
         if _get_assigned_name(statement) != mutant.function and not _get_used_names(statement) & changed:
             continue
+
         match statement:
             case ast.Assign() | ast.AnnAssign() | ast.Assert():
                 former = dict(vars(module))
@@ -49,19 +50,41 @@ def find_readers(mutant: Mutant, rules: Rules) -> Sequence[tuple[str, int, int]]
 
 @cache
 def _find_readers(table: str, modules: tuple[str, ...]) -> Sequence[tuple[str, int, int]]:
-    names, found = {table}, []
+    names = {table}
+    readers = []
     for module in modules:
         path = str(importlib.import_module(module).__file__)
         with open(path, encoding="utf-8") as file:
             tree = ast.parse(file.read())
-        names |= {name for node in tree.body if (name := _get_assigned_name(node)) and _get_used_names(node) & names}
-        for function in [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]:
-            if _get_used_names(function) & names:
-                found.append((path, function.body[0].lineno, function.end_lineno or function.lineno))
-            inside = [node for statement in function.body for node in ast.walk(statement)]
-            lines = {node.lineno for node in inside if isinstance(node, ast.Name) and node.id in names}
-            found += [(path, line, line) for line in sorted(lines)]
-    return found
+
+        names |= _find_derived_names(tree, names)
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef):
+                readers += [(path, first, last) for first, last in _find_reading_lines(node, names)]
+    return readers
+
+
+def _find_derived_names(tree: ast.Module, names: set[str]) -> set[str]:
+    """Return the names to which a module assigns a value that is made directly from one of `names`."""
+    derived = set()
+    for statement in tree.body:
+        name = _get_assigned_name(statement)
+        if name and _get_used_names(statement) & names:
+            derived.add(name)
+    return derived
+
+
+def _find_reading_lines(function: ast.FunctionDef, names: set[str]) -> Iterator[tuple[int, int]]:
+    """Yield the first and the last line of each place in a function that uses one of `names`. If a default argument
+    uses one, the whole body counts."""
+    if _get_used_names(function) & names:
+        yield function.body[0].lineno, function.end_lineno or function.lineno
+
+    lines = set()
+    for statement in function.body:
+        lines |= {node.lineno for node in ast.walk(statement) if isinstance(node, ast.Name) and node.id in names}
+    for line in sorted(lines):
+        yield line, line
 
 
 def _get_assigned_name(statement: ast.stmt) -> str | None:
@@ -90,4 +113,5 @@ def _replace_defaults(function: FunctionType, definition: ast.FunctionDef, names
     defined: dict[str, Any] = {}
     exec(compile(ast.Module([definition], []), "defaults", "exec"), namespace | {"__name__": "defaults"}, defined)
     made = defined[definition.name]
-    function.__defaults__, function.__kwdefaults__ = made.__defaults__, made.__kwdefaults__
+    function.__defaults__ = made.__defaults__
+    function.__kwdefaults__ = made.__kwdefaults__

@@ -144,7 +144,7 @@ class _Session:
 
 
 def check_that_sources_are_unchanged(rules: Rules) -> None:
-    """Raise RuntimeError unless each function that is in use has the code that its source compiles to."""
+    """Check that each function in use has the code that its source compiles to. Raises RuntimeError if not."""
     for module in rules.modules:
         path = source_file(module)
         compiled = codes(compile(path.read_text(), str(path), "exec", dont_inherit=True))
@@ -278,14 +278,28 @@ def _trials(
     rules: Rules, chosen: list[Mutant], items: list[pytest.Item], runs: list[Run], order: list[int]
 ) -> Iterator[_Trial]:
     for mutant in chosen:
-        filename = str(source_file(mutant.module))
-        places = tables.find_readers(mutant, rules) if mutant.is_of_a_table else ((filename, *mutant.lines),)
-        concerned = [n for n in order if any(runs[n].touches(*place) for place in places)]
-        if mutant.is_of_a_table:  # a test may read the table without running a rule
-            using = set(concerned)
-            concerned = [n for n in order if not places or runs[n].calls == 0 or n in using]
+        concerned = _select_tests(rules, mutant, runs, order)
         limits = [MIN_TIME_LIMIT_S + 10 * runs[number].seconds for number in concerned]
         yield _Trial(mutant, [items[number] for number in concerned], limits)
+
+
+def _select_tests(rules: Rules, mutant: Mutant, runs: list[Run], order: list[int]) -> list[int]:
+    """Return the numbers of the tests that may notice a mutant, in the given order."""
+    if not mutant.is_of_a_table:
+        filename = str(source_file(mutant.module))
+        return [number for number in order if runs[number].touches(filename, *mutant.lines)]
+
+    readers = tables.find_readers(mutant, rules)
+    if not readers:
+        return order
+
+    selected = []
+    for number in order:
+        run = runs[number]
+        # A test may read the table without running a rule.
+        if run.calls == 0 or any(run.touches(*reader) for reader in readers):
+            selected.append(number)
+    return selected
 
 
 def _run_all(trials: Iterator[_Trial], jobs: int) -> Iterator[Verdict]:
