@@ -42,6 +42,7 @@ def main() -> int:
     parser.add_argument("--owner", action="store_true", help="give the mesh an owner, who approves and revokes")
     parser.add_argument("--directory", type=Path, help="logs and story, kept; else only after a failure")
     options = parser.parse_args()
+
     directory = options.directory or Path(tempfile.mkdtemp(prefix="soak-", dir="/var/tmp"))
     directory.mkdir(parents=True, exist_ok=True)
     stdout = sys.stdout
@@ -67,11 +68,13 @@ def main() -> int:
             problems = soak.run()
         finally:
             soak.close()
+
         say("events: " + ", ".join(f"{name} {number}" for name, number in sorted(soak.happened.items())))
         for text in soak.never_drawn():
             say(f"NOT DRAWN: {text}")
         for text, number in soak.warnings().most_common(12):
             say(f"{number} times in the logs: {text}")
+
     for problem in problems:
         say(f"WRONG: {problem}")
     word = f"{len(problems)} things are wrong, see {directory}" if problems else "everything is exactly right"

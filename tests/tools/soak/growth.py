@@ -68,7 +68,7 @@ class Growth:
 
     def quarters(self, after: float) -> tuple[list[Sample], list[Sample]]:
         """Return the first and the last quarter of all samples since `after`. Each has at least one sample."""
-        samples = [one for one in self.samples if one.at >= after] or self.samples
+        samples = [sample for sample in self.samples if sample.at >= after] or self.samples
         size = max(1, len(samples) // 4)
         return samples[:size], samples[-size:]
 
@@ -77,16 +77,19 @@ class Growth:
         disturbances."""
         if self.program not in CHECKED_PROGRAMS:
             return
+
         first, last = self.quarters(after)
-        names, disturbances = (
-            sum(first[0].at <= at <= last[-1].at for at in times) if self.program == "agent" else 0
-            for times in (gone, events)
-        )
+        names = disturbances = 0
+        if self.program == "agent":
+            names = sum(first[0].at <= at <= last[-1].at for at in gone)
+            disturbances = sum(first[0].at <= at <= last[-1].at for at in events)
+
         for what, allowed, unit in (
             ("rss", MAX_GROWTH_KB + names * MAX_GROWTH_PER_NAME_KB + disturbances * MAX_GROWTH_PER_EVENT_KB, " kB"),
             ("descriptors", MAX_NEW_DESCRIPTORS, ""),
         ):
-            before, now = (median(getattr(one, what) for one in part) for part in (first, last))
+            before = _compute_median(first, what)
+            now = _compute_median(last, what)
             if now - before > allowed:
                 change = f"{before:g}{unit}, then {now:g}{unit}"
                 yield f"{self.machine}'s {self.program}: {what} {change}, {names} names gone"
@@ -95,7 +98,7 @@ class Growth:
         """Return a summary in one line."""
         first, last = self.quarters(after)
         parts = (
-            f"{what} {median(getattr(one, what) for one in first):g} → {median(getattr(one, what) for one in last):g}"
+            f"{what} {_compute_median(first, what):g} → {_compute_median(last, what):g}"
             for what in ("rss", "pss", "descriptors")
         )
         return f"{self.machine:8} {self.program:12} {'  '.join(parts)}"
@@ -119,6 +122,11 @@ def table(growths: Iterable[Growth]) -> str:
         f"{g.machine}\t{g.program}\t{s.at:.0f}\t{s.pss}\t{s.rss}\t{s.descriptors}" for g in growths for s in g.samples
     )
     return "\n".join(("machine\tprogram\tseconds\tpss_kb\trss_kb\tdescriptors", *rows, ""))
+
+
+def _compute_median(samples: Iterable[Sample], field: str) -> float:
+    values: list[float] = [getattr(sample, field) for sample in samples]
+    return median(values)
 
 
 def _kb(field: str) -> int:

@@ -44,7 +44,8 @@ def complaints(text: str, ending: str, *, has_moved: bool) -> Iterator[str]:
 def _is_allowed(line: str, ending: str, allowed: Iterable[tuple[str, tuple[str, ...]]]) -> bool:
     try:
         entry = json.loads(line)
-        level, message = entry["level"], entry["message"]
+        level = entry["level"]
+        message = entry["message"]
     except (ValueError, KeyError, TypeError):
         return False
     if "violation" in message or "exception" in entry:

@@ -13,6 +13,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from subprocess import TimeoutExpired
@@ -91,6 +92,7 @@ class SoakMachine:
         self.net = net
         self.router = router
         self._owner = owner
+
         self.complaints: list[str] = []
         """All problems so far."""
         self.starts = 0
@@ -99,6 +101,7 @@ class SoakMachine:
         again."""
         self.operators_own = node.hosts()
         self.former_names: list[str] = []
+
         self._contacts = contacts
         self._options = ("--overlay-net", str(net), "--log-level", "info", "--log-format", "json", *options)
         self._runs: dict[str, ProgramRun] = {}
@@ -121,10 +124,12 @@ class SoakMachine:
             self.node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
             self.node.run("chown", str(AGENT_UID if self.layout == SPLIT else 0), KEY_FILE)
             options += ["--cluster-key-file", KEY_FILE]
+
         self.starts += 1
         for role, begin in self._start_functions(options).items():
             if role not in self._runs:
                 self._runs[role] = ProgramRun(role, begin(), time.monotonic())
+
         main = self._main("agent")
         until(lambda: not main.alive() or status(self.node), START_TIMEOUT_S, f"{self.name} answers")
         if self._owner and main.alive():
@@ -133,12 +138,15 @@ class SoakMachine:
 
     def _start_functions(self, options: list[str]) -> dict[str, Callable[[], Daemon]]:
         if self.layout == LAUNCHED:
-            return {"wesher": lambda: self.node.start("--user", USERS, *options)}
+            return {"wesher": partial(self.node.start, "--user", USERS, *options)}
+
         agent = (*as_user(AGENT_UID), wesher_command(), "--helper-socket", helper_socket())
+        helper_options = only(options, HELPERS | BOTH)
+        agent_options = without(options, HELPERS - BOTH)
         return {
-            "wireguard-go": lambda: start_wireguard(self.node),
-            "helper": lambda: start_helper(self.node, *only(options, HELPERS | BOTH)),
-            "agent": lambda: self.node.start_program(*agent, *without(options, HELPERS - BOTH)),
+            "wireguard-go": partial(start_wireguard, self.node),
+            "helper": partial(start_helper, self.node, *helper_options),
+            "agent": partial(self.node.start_program, *agent, *agent_options),
         }
 
     # --- end

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from privhelper.addressing import MAX_ATTEMPT, derive
 from tests.lab.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes, status
@@ -44,23 +45,47 @@ class State:
 
 def read_state(machine: SoakMachine) -> State:
     """Read device, link, routes and hosts file. Raise AssertionError or ValueError if one is missing."""
-    shown = machine.node.run("sh", "-euc", READ_SCRIPT, check=False)
-    dump, _, rest = shown.stdout.partition("\n\n")
-    own, *others = [line.split("\t") for line in dump.splitlines()] or [[NONE] * 4]
-    links, routes, blocked = [json.loads(line) for line in _documents(rest)]
-    lines = machine.node.hosts().splitlines(keepends=True)
-    managed = [line for line in lines if line.rstrip().endswith(BANNER.encode())]
-    on = [line for line in managed if not line.startswith(b"#")]
+    output = machine.node.run("sh", "-euc", READ_SCRIPT, check=False).stdout
+    dump, _, ip_output = output.partition("\n\n")
+    device, peers = _parse_dump(dump)
+    links, routes, blocked = map(json.loads, _documents(ip_output))
+    lines, operators_own = _split_hosts(machine.node.hosts())
     return State(
-        key=own[1],
-        port=own[2],
-        addresses=frozenset(f"{a['local']}/{a['prefixlen']}" for link in links for a in link.get("addr_info", ())),
-        peers={fields[0]: (fields[2], fields[3]) for fields in others},
+        key=device[1],
+        port=device[2],
+        addresses=frozenset(_list_link_addresses(links)),
+        peers=peers,
         routes=frozenset(route["dst"] for route in routes),
         blocked=frozenset(route["dst"] for route in blocked),
-        lines=tuple(sorted(line.decode().rstrip().removesuffix(BANNER).rstrip() for line in on)),
-        operators_own=b"".join(line for line in lines if line not in managed),
+        lines=lines,
+        operators_own=operators_own,
     )
+
+
+def _parse_dump(dump: str) -> tuple[list[str], dict[str, tuple[str, str]]]:
+    """Return the device's fields from the output of `wg show dump`, and each peer's endpoint and allowed IPs by key."""
+    rows = [line.split("\t") for line in dump.splitlines()]
+    if not rows:
+        return [NONE] * 4, {}
+    return rows[0], {fields[0]: (fields[2], fields[3]) for fields in rows[1:]}
+
+
+def _split_hosts(content: bytes) -> tuple[tuple[str, ...], bytes]:
+    """Return wesher's active lines of a hosts file, sorted and without the banner, and the operator's part."""
+    entries = []
+    operators_own = b""
+    for line in content.splitlines(keepends=True):
+        if not line.rstrip().endswith(BANNER.encode()):
+            operators_own += line
+        elif not line.startswith(b"#"):
+            entries.append(line.decode().rstrip().removesuffix(BANNER).rstrip())
+    return tuple(sorted(entries)), operators_own
+
+
+def _list_link_addresses(links: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    for link in links:
+        for address in link.get("addr_info", ()):
+            yield f"{address['local']}/{address['prefixlen']}"
 
 
 def _documents(text: str) -> list[str]:
@@ -92,44 +117,73 @@ def _addresses(machines: Sequence[SoakMachine], found: dict[str, State]) -> Iter
     """Check that each machine has exactly one overlay address, derived from its name, and that no two have the same."""
     holders: dict[str, str] = {}
     for machine in machines:
-        own = found[machine.name].addresses
+        addresses = found[machine.name].addresses
         derived = {str(derive(machine.net, machine.name.encode(), k)) for k in range(MAX_ATTEMPT + 1)}
-        if len(own) != 1 or not {address.partition("/")[0] for address in own} <= derived:
-            yield f"{machine.name} has {sorted(own)}, which is not one of its sixteen"
-        for address in own:
+        if len(addresses) != 1 or not {address.partition("/")[0] for address in addresses} <= derived:
+            yield f"{machine.name} has {sorted(addresses)}, which is not one of its sixteen"
+        for address in addresses:
             if (other := holders.setdefault(address, machine.name)) != machine.name:
                 yield f"{address} is {other}'s and {machine.name}'s"
 
 
-def _compare(machine: SoakMachine, machines: Sequence[SoakMachine], found: dict[str, State]) -> Iterator[str]:
-    has = found[machine.name]
-    others = {other.name: other for other in machines if other is not machine}
-    truth = {name: (found[name], found[name].addresses) for name in others}
-    own = {name: next(iter(addresses)).partition("/")[0] for name, (_, addresses) in truth.items()}
-    peers = {
-        found[name].key: (f"{other.node.address}:{found[name].port}", f"{own[name]}/32")
-        for name, other in others.items()
-    }
-    names = {found[name].key: name for name in others}
-    for key in peers.keys() | has.peers.keys():
-        want, there = peers.get(key), has.peers.get(key)
-        if want and there and others[names[key]].router:
-            want = (there[0], want[1])
-        if want != there:
-            yield f"peer {names.get(key, key)}: {there}, should be {want}"
-    if has.routes != frozenset(own.values()):
-        yield f"routes: {sorted(has.routes ^ frozenset(own.values()))} too many or missing"
-    in_use = {address.partition("/")[0] for state in found.values() for address in state.addresses}
-    if unblocked := in_use - has.blocked:
+def _compare(machine: SoakMachine, machines: Sequence[SoakMachine], states: dict[str, State]) -> Iterator[str]:
+    """Yield what is wrong with a machine's peers, routes and hosts file. Each machine must have a single address."""
+    state = states[machine.name]
+    other_machines = [other for other in machines if other is not machine]
+    yield from _compare_peers(state, other_machines, states)
+
+    addresses = {other.name: _get_overlay_address(states[other.name]) for other in other_machines}
+    routes = frozenset(addresses.values())
+    if state.routes != routes:
+        yield f"routes: {sorted(state.routes ^ routes)} too many or missing"
+
+    in_use = set(map(_get_overlay_address, states.values()))
+    if unblocked := in_use - state.blocked:
         yield f"not blocked: {sorted(unblocked)}"
-    former_names = {name for one in machines for name in one.former_names}
-    entries = (line.split("\t") for line in has.lines)
-    held = {name: address for address, name in entries if name in former_names and address in has.blocked - in_use}
-    lines = tuple(sorted(f"{address}\t{name}" for name, address in (own | held).items()))
-    if has.lines != lines:
-        yield f"hosts lines: has {set(has.lines) - set(lines)}, lacks {set(lines) - set(has.lines)}, or one twice"
-    if has.operators_own != machine.operators_own:
-        yield f"the operator's part of the hosts file has changed: {has.operators_own!r}"
+
+    held = _find_held_names(state, machines, in_use)
+    lines = tuple(sorted(f"{address}\t{name}" for name, address in (addresses | held).items()))
+    if state.lines != lines:
+        yield f"hosts lines: has {set(state.lines) - set(lines)}, lacks {set(lines) - set(state.lines)}, or one twice"
+    if state.operators_own != machine.operators_own:
+        yield f"the operator's part of the hosts file has changed: {state.operators_own!r}"
+
+
+def _compare_peers(state: State, other_machines: Sequence[SoakMachine], states: dict[str, State]) -> Iterator[str]:
+    """Yield each WireGuard peer that is missing from `state`, is surplus, or has the wrong endpoint or allowed IPs."""
+    names = {}
+    expected = {}
+    for other in other_machines:
+        other_state = states[other.name]
+        key = other_state.key
+        endpoint = f"{other.node.address}:{other_state.port}"
+        if other.router and key in state.peers:  # behind NAT, any endpoint may be right
+            endpoint = state.peers[key][0]
+        names[key] = other.name
+        expected[key] = (endpoint, f"{_get_overlay_address(other_state)}/32")
+
+    for key in expected.keys() | state.peers.keys():
+        if state.peers.get(key) != expected.get(key):
+            yield f"peer {names.get(key, key)}: {state.peers.get(key)}, should be {expected.get(key)}"
+
+
+def _find_held_names(state: State, machines: Sequence[SoakMachine], in_use: set[str]) -> dict[str, str]:
+    """Return the former names in a machine's hosts file whose addresses are blocked and unused, with the addresses."""
+    former_names: set[str] = set()
+    for machine in machines:
+        former_names.update(machine.former_names)
+
+    held = {}
+    for line in state.lines:
+        address, name = line.split("\t")
+        if name in former_names and address in state.blocked - in_use:
+            held[name] = address
+    return held
+
+
+def _get_overlay_address(state: State) -> str:
+    (address,) = state.addresses
+    return address.partition("/")[0]
 
 
 def find_lost_names(machine: SoakMachine, before: Mapping[str, str], releasable: Collection[str]) -> dict[str, str]:

@@ -34,7 +34,8 @@ class MeshOwner:
 
     def _assign_address(self, name: str) -> str:
         if name not in self._addresses:
-            net, taken = self._signer.net, set(self._addresses.values())
+            net = self._signer.net
+            taken = set(self._addresses.values())
             derived = (derive(net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1))
             self._addresses[name] = next(str(a) for a in derived if str(a) not in taken and not is_edge(net, a))
         return self._addresses[name]

@@ -59,8 +59,10 @@ def move_routers(lab: Lab, rng: Random, seconds: float, every: float, say: Calla
     make_public(second)
     places = [(Router(lab, home), home), (Router(lab, [desk], Kind.RANDOM), [desk])]
     for node in lab.nodes:
-        start(node, "--log-level", "debug", *(() if node is first else ("--join", first.address)))
+        join = () if node is first else ("--join", first.address)
+        start(node, "--log-level", "debug", *join)
     await_mesh(lab.nodes)
+
     logs = [Log(node) for node in lab.nodes]
     problems: list[str] = []
     pauses: list[float] = []
@@ -75,9 +77,15 @@ def move_routers(lab: Lab, rng: Random, seconds: float, every: float, say: Calla
             say(f"{inside[0].name}'s router moves to {router.address}: reached again after {pauses[-1]:.1f} s")
         except AssertionError as error:
             problems.append(str(error))
-        for line in [line for log in logs for line in log.read_new_lines()]:
+
+        lines: list[str] = []
+        for log in logs:
+            lines += log.read_new_lines()
+        for line in lines:
             say(line)
-            problems += [line] if LOSS.search(line) else []
+            if LOSS.search(line):
+                problems.append(line)
+
     say(f"{len(pauses)} moves; reached again after {median(pauses):.1f} s (median), at most {max(pauses):.1f} s")
     return problems
 

@@ -100,30 +100,37 @@ class Soak:
         self.numbers = count(1)
         self.cut_off: set[SoakMachine] = set()
         self.releasable: set[str] = set()  # the overlay addresses of revoked nodes, and those that two nodes wanted
+
         # With an owner, the cluster key can't be rotated, and certificates fix the overlay addresses.
         self.lacks = {"key rotate", "free choice of addresses"} if has_owner else {"an owner"}
-        self.lacks |= set() if has_nat else {"NAT"}
+        if not has_nat:
+            self.lacks.add("NAT")
         self._owner = MeshOwner(NET) if has_owner else None
         self._routers = _build_internet(lab) if has_nat else {}
+
         self.happened: Counter[str] = Counter()
         self._every = every
         self._seconds = 60 * minutes
         self._directory = directory
         self._say = say
         self._begin = time.monotonic()
+
         self._islands: list[list[SoakMachine]] = []
         self._cut_at: dict[int, float] = {}
         self._rotated_at = -MIN_ROTATION_INTERVAL_S
+
         self._is_over = Flag()
         self._threads = ThreadPoolExecutor(len(lab.nodes) + 2)
         self._running: dict[Future[object], SoakMachine | None] = {}
         self._pings: list[Future[object]] = []
+
         self._log = (directory / "story.txt").open("w", buffering=1)
         self._growths: list[Growth] = []
         self._names_gone: list[float] = []
         self._names_seen: dict[SoakMachine, dict[str, str]] = {}  # by each witness, at the last measurement
         self._event_times: list[float] = []
         self._at_rest: dict[int, int] = {}
+
         address = "45.33.{}.10" if has_nat else "192.168.77.{}"
         self._free = deque(map(address.format, range(len(lab.nodes) + 1, LAST_ADDRESS)))
         self.machines = [self._make_machine(number, node) for number, node in enumerate(lab.nodes)]
@@ -296,6 +303,7 @@ class Soak:
         self._begin = time.monotonic()
         event_at = look_at = ping_at = 0.0
         minute = 1
+
         while self._now < self._seconds:
             if self._now >= event_at:
                 event_at += self._every
@@ -309,6 +317,7 @@ class Soak:
             if self._now >= 60 * minute:
                 self._report(minute)
                 minute += 1
+
             for island in self._islands[:]:
                 if self._now - self._cut_at[id(island)] > MAX_CUT_S:
                     self.log(f"long enough: {self.heal(island[0])}")
@@ -390,11 +399,13 @@ class Soak:
         until(self._all_have_finished, MAX_RESTART_S, "everybody who was away runs again")
         seconds = self._wait_until_correct(recovery_limit.compute_recovery_limit(len(self.machines)))
         self._say(f"exactly right {seconds:.1f} s after the last machine was started")
+
         problems = self._find_unanswered_pings()
         problems += self._check_last_key()
         problems += mesh_check.find_problems(self.machines)
         problems += self._descriptors()
         self._check_held_names()
+
         after = min(SETTLING_S, self._seconds / 4)
         if self._seconds >= 2 * SETTLING_S:
             for process in self._growths:
@@ -404,6 +415,7 @@ class Soak:
         for process in self._growths:
             self._say(process.summarize(after))
         (self._directory / "growth.tsv").write_text(growth.table(self._growths))
+
         self._restart_missing()
         for machine in self.machines:
             machine.log_outputs()
@@ -412,20 +424,18 @@ class Soak:
     def _wait_until_correct(self, within: float) -> float:
         """Wait until devices, routes and hosts files are correct, and no node reports a problem. Raise AssertionError
         if it takes too long."""
-        begin, limit = time.monotonic(), bound(within)
+        begin = time.monotonic()
+        limit = bound(within)
         reported = [""]
         while True:
             if not (problems := mesh_check.find_problems(self.machines)):
                 self.log("devices, routes and hosts files are right")
                 self._forget_former_names()
-                size = len(self.machines)
-                find_status_problem = (
-                    (machine, mesh_check.find_status_problem(machine, size)) for machine in self.machines
-                )
-                problems = [f"{machine.name}: {text}" for machine, text in find_status_problem if text]
+                problems = self._find_status_problems()
                 problems = problems or self._find_missed_revocations() or mesh_check.find_problems(self.machines)
             if not problems:
                 return time.monotonic() - begin
+
             if problems != reported:
                 self.log(f"not right: {'; '.join(problems)}")
                 reported = problems
@@ -434,20 +444,35 @@ class Soak:
                 raise AssertionError(f"not right within {limit:.0f} s: {'; '.join(problems)}")
             time.sleep(0.5)
 
+    def _find_status_problems(self) -> list[str]:
+        problems = []
+        for machine in self.machines:
+            if text := mesh_check.find_status_problem(machine, len(self.machines)):
+                problems.append(f"{machine.name}: {text}")
+        return problems
+
     def _forget_former_names(self) -> None:
         """Follow the advice of `status --check` for the old name of a renamed machine. If no member has accepted its
         leave, as happens just after a crash or a cut, nothing tells it from a machine that has failed."""
         former_names = {name for machine in self.machines for name in machine.former_names}
-        for machine in self.machines if former_names else ():
+        if not former_names:
+            return
+
+        for machine in self.machines:
             for name in former_names & mesh_check.list_failed_names(machine):
-                self.releasable |= {address for one in self._names_seen.values() if (address := one.get(name))}
+                for addresses in self._names_seen.values():
+                    if address := addresses.get(name):
+                        self.releasable.add(address)
                 done = machine.node.wesher("forget", name, check=False)
                 self.log(f"{machine.name}: forget {name}: {done.returncode}")
                 self.happened["forget a former name"] += 1
 
     def _find_missed_revocations(self) -> list[str]:
-        owner = self._owner
-        return [line for m in self.machines for line in owner.find_missed_revocations(m.node)] if owner else []
+        problems: list[str] = []
+        if self._owner:
+            for machine in self.machines:
+                problems += self._owner.find_missed_revocations(machine.node)
+        return problems
 
     def _find_unanswered_pings(self) -> list[str]:
         """Let all machines ping all others by name, and return the failures."""
@@ -461,7 +486,10 @@ class Soak:
         """
         if "key rotate" in self.lacks:
             return []
-        node, words, output = self.machines[0].node, ("key", "rotate", "--grace", "60"), ["", ""]
+
+        node = self.machines[0].node
+        words = ("key", "rotate", "--grace", "60")
+        output = ["", ""]
 
         def rotated() -> bool:
             done = node.run(wesher_command(), *words, check=False, timeout=300)
