@@ -14,12 +14,14 @@ def main() -> None:
     run.add_argument("--jobs", type=int, default=1)
     commands.add_parser("table", help="what they come to")
     commands.add_parser("plot", help="draw it")
-    one = commands.add_parser("one", help="one run")
-    one.add_argument("measure", choices=MEASURES)
-    one.add_argument("seed", type=int)
-    one.add_argument("profile")
-    one.add_argument("--size", type=int, default=100)
-    one.add_argument("--seconds", type=float)
+
+    single = commands.add_parser("one", help="one run")
+    single.add_argument("measure", choices=MEASURES)
+    single.add_argument("seed", type=int)
+    single.add_argument("profile")
+    single.add_argument("--size", type=int, default=100)
+    single.add_argument("--seconds", type=float)
+
     given = parser.parse_args()
     match given.command:
         case "run":

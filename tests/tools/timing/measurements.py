@@ -125,11 +125,13 @@ def plan() -> Iterator[Row]:
             yield from runs("udp only", name, size, 1, seconds=seconds)
         for size in (10, 3):
             yield from runs("death", name, size, 20)
+
     for size, times, seconds in SCALE:
         yield from runs("arrival", "mesh", size, times)
         if seconds:
             yield from runs("death", "mesh", size, times)
             yield from runs("quiet", "mesh", size, 1, seconds=seconds)
+
     for name in (*MAIN, *VARIANTS):
         yield from runs("death", name, 30, 8)
         for what in STARVED:
@@ -153,26 +155,45 @@ def identity(row: Row) -> tuple[Any, ...]:
 
 def load(file: Path = FILE) -> list[Row]:
     """Return the runs in the file, if the profiles still have the same values. Without a file, there are none."""
-    content = json.loads(file.read_text()) if file.exists() else {"profiles": {}, "runs": []}
-    return [
-        {key: value[at] if isinstance(value, list) else value for key, value in line.items()}
-        for line in content["runs"]
-        if content["profiles"].get(base := line["profile"].split()[0]) == asdict(SwimConfig.profile(base))
-        for at in range(len(line["seed"]))
-    ]
+    if not file.exists():
+        return []
+
+    content = json.loads(file.read_text())
+    rows: list[Row] = []
+    for line in content["runs"]:
+        base = line["profile"].split()[0]
+        if content["profiles"].get(base) == asdict(SwimConfig.profile(base)):
+            rows += _split_line(line)
+    return rows
+
+
+def _split_line(line: Row) -> Iterator[Row]:
+    """Yield the runs in a line of the file. A list has a value for each run, and any other value is shared."""
+    for at in range(len(line["seed"])):
+        yield {key: value[at] if isinstance(value, list) else value for key, value in line.items()}
 
 
 def save(rows: Iterable[Row], file: Path = FILE) -> None:
     """Write all runs, and the values of the profiles."""
     numbers = {name: asdict(SwimConfig.profile(name)) for name in MAIN}
-    lines = [
-        {key: value if key in WHICH and key != "seed" else [row[key] for row in group] for key, value in case.items()}
-        for case, group in cases(rows, *MEASURES)
-    ]
+    lines = [_join_runs(case, group) for case, group in cases(rows, *MEASURES)]
     text = ",\n".join(json.dumps(line, separators=(",", ":")) for line in lines)
     temporary = file.with_suffix(".new")
     temporary.write_text(f'{{"profiles": {json.dumps(numbers)},\n"runs": [\n{text}\n]}}\n')
     temporary.replace(file)
+
+
+def _join_runs(case: Row, group: list[Row]) -> Row:
+    """Return the file's line for a group of runs: their shared settings, and lists of their seeds and results."""
+    line = {}
+    for key, value in case.items():
+        is_shared = key in WHICH and key != "seed"
+        line[key] = value if is_shared else _list_column(group, key)
+    return line
+
+
+def _list_column(rows: Iterable[Row], key: str) -> list[Any]:
+    return [row[key] for row in rows]
 
 
 def fill(jobs: int, file: Path = FILE) -> None:
@@ -250,18 +271,26 @@ def starved_table(rows: list[Row]) -> Iterator[str]:
     )  # fmt: skip
     yield cells(*["---"] * 14)
     for case, group in cases(rows, *STARVED):
-        false, begun, suspicions, starved_deaths = (
-            sum(row[key] for row in group)
-            for key in ("false_deaths", "by_starved", "false_suspicions", "starved_deaths")
-        )
+        column = partial(_list_column, group)
         minutes = len(group) * case["size"] / 10 * case["seconds"] / 60
+        starved_deaths_per_minute = sum(column("starved_deaths")) / minutes
+        runs_with_false_deaths = sum(row["false_deaths"] > 0 for row in group)
         yield cells(
-            case["profile"], case["size"], case["measure"], len(group), false, begun,
-            sum(row["false_deaths"] > 0 for row in group), suspicions / len(group), f"{starved_deaths / minutes:.2f}",
-            median(row["all"] for row in group), max(row["all"] for row in group),
-            fmean(row["packets"] for row in group), fmean(row["datagram_bytes"] for row in group),
-            sum(row["mended"] for row in group),
-        )  # fmt: skip
+            case["profile"],
+            case["size"],
+            case["measure"],
+            len(group),
+            sum(column("false_deaths")),
+            sum(column("by_starved")),
+            runs_with_false_deaths,
+            sum(column("false_suspicions")) / len(group),
+            f"{starved_deaths_per_minute:.2f}",
+            median(column("all")),
+            max(column("all")),
+            fmean(column("packets")),
+            fmean(column("datagram_bytes")),
+            sum(column("mended")),
+        )
     yield ""
 
 
@@ -270,16 +299,28 @@ def sweep_table(rows: list[Row]) -> Iterator[str]:
     yield cells("profile", "all of 30", "longest", "runs", "false deaths", "false suspicions", *STARVED, "packets/s")
     yield cells(*["---"] * 10)
     for name in (*MAIN, *VARIANTS):
-        known = [row["all"] for row in rows if (row["profile"], row["measure"], row["size"]) == (name, "death", 30)]
-        small = [row for row in rows if row["profile"] == name and row["measure"] in STARVED and row["size"] <= 10]
-        rates = [
-            f"{sum(row['starved_deaths'] for row in group) / len(group):.2f}"
-            for group in ([row for row in small if row["measure"] == what] for what in STARVED)
-        ]
-        false = sum(row["false_deaths"] for row in small)
-        suspicions, packets = (fmean(row[key] for row in small) for key in ("false_suspicions", "packets"))
-        yield cells(name, median(known), max(known), len(small), false, suspicions, *rates, packets)
+        yield _make_sweep_row(name, [row for row in rows if row["profile"] == name])
     yield ""
+
+
+def _make_sweep_row(name: str, rows: list[Row]) -> str:
+    """Return the row of `sweep_table` for one variant, from that variant's runs."""
+    known = _list_column(_select_runs(rows, "death", 30), "all")
+    small = [row for row in rows if row["measure"] in STARVED and row["size"] <= 10]
+
+    rates = []
+    for what in STARVED:
+        deaths = [row["starved_deaths"] for row in small if row["measure"] == what]
+        rates.append(f"{sum(deaths) / len(deaths):.2f}")
+
+    false_deaths = sum(_list_column(small, "false_deaths"))
+    suspicions = fmean(_list_column(small, "false_suspicions"))
+    packets = fmean(_list_column(small, "packets"))
+    return cells(name, median(known), max(known), len(small), false_deaths, suspicions, *rates, packets)
+
+
+def _select_runs(rows: list[Row], what: str, size: int) -> list[Row]:
+    return [row for row in rows if row["measure"] == what and row["size"] == size]
 
 
 def size_table(rows: list[Row]) -> Iterator[str]:
@@ -296,8 +337,9 @@ def size_table(rows: list[Row]) -> Iterator[str]:
 def measure_by_size(rows: list[Row]) -> dict[int, dict[str, list[float]]]:
     """Return the results of `mesh` for each size: all times until all nodes know, and the traffic of an idle node."""
     mesh = [row for row in rows if row["profile"] == "mesh"]
-    return {
-        size: {what: [row["all"] for row in mesh if (row["measure"], row["size"]) == (what, size)] for what in SPREAD}
-        | {key: [row[key] for row in mesh if (row["measure"], row["size"]) == ("quiet", size)] for key in TRAFFIC}
-        for size, _, _ in SCALE
-    }
+    by_size = {}
+    for size, _, _ in SCALE:
+        times = {what: _list_column(_select_runs(mesh, what, size), "all") for what in SPREAD}
+        traffic = {key: _list_column(_select_runs(mesh, "quiet", size), key) for key in TRAFFIC}
+        by_size[size] = times | traffic
+    return by_size

@@ -277,7 +277,9 @@ def starved(
     network = start_on_bad_line(seed, config, size)
     chance = Random(f"starved of {seed}")
     starving = set(chance.sample(list(network.hosts), max(1, round(size * share))))
-    victim = chance.choice([name for name in network.hosts if name not in starving])
+    healthy = [name for name in network.hosts if name not in starving]
+    victim = chance.choice(healthy)
+
     begin = network.now
     for name in sorted(starving):
         starve(network, network.hosts[name], how, begin + seconds, chance)
@@ -285,10 +287,38 @@ def starved(
     crashed_at = network.now
     network.crash(victim)
     network.run(seconds / 2)
-    packets, octets = network.packets, network.datagram_bytes
-    well = {name for name in network.hosts if name not in starving and name != victim}
+    packets = network.packets
+    octets = network.datagram_bytes
+    well = set(healthy) - {victim}
     mended = recovers(network, victim)
 
+    first, detected = _sort_deaths(network, victim, crashed_at, well)
+
+    false = {key: observer for key, observer in first.items() if key[0] not in starving}
+    false_suspicions = sum(name not in starving for name, _ in list_suspects(network, until=crashed_at))
+    took = sorted(detected.values())
+    missing = len(well) - len(took)  # usually 0. It is more if a node considered the victim failed before the crash
+    times = took + [MAX_DETECTION_S] * missing
+    return Starved(
+        false_deaths=len(false),
+        by_starved=sum(observer in starving for observer in false.values()),
+        members_buried=len({name for name, _ in false}),
+        false_suspicions=false_suspicions,
+        starved_deaths=len(first) - len(false),
+        first=took[0],
+        median=median(times),
+        all=times[-1],
+        packets=packets / size / seconds,
+        datagram_bytes=octets / size / seconds,
+        mended=mended,
+    )
+
+
+def _sort_deaths(
+    network: VirtualNetwork, victim: str, crashed_at: float, well: set[str]
+) -> tuple[dict[tuple[str, int], str], dict[str, float]]:
+    """Return the first observer of each death other than the victim's crash, by member and incarnation. Also return
+    the seconds after which each of the nodes in `well` has detected the crash."""
     first: dict[tuple[str, int], str] = {}
     detected: dict[str, float] = {}
     for at, name, incarnation, observer in list_deaths(network):
@@ -296,22 +326,7 @@ def starved(
             first.setdefault((name, incarnation), observer)
         elif observer in well:
             detected.setdefault(observer, at - crashed_at)
-    false = {key: observer for key, observer in first.items() if key[0] not in starving}
-    took = sorted(detected.values())
-    missing = len(well) - len(took)  # usually 0. It is more if a node considered the victim failed before the crash
-    return Starved(
-        false_deaths=len(false),
-        by_starved=sum(observer in starving for observer in false.values()),
-        members_buried=len({name for name, _ in false}),
-        false_suspicions=len({key for key in list_suspects(network, until=crashed_at) if key[0] not in starving}),
-        starved_deaths=len(first) - len(false),
-        first=took[0],
-        median=median(took + [MAX_DETECTION_S] * missing),
-        all=MAX_DETECTION_S if missing else took[-1],
-        packets=packets / size / seconds,
-        datagram_bytes=octets / size / seconds,
-        mended=mended,
-    )
+    return first, detected
 
 
 def starve(network: MeteredNetwork, host: Host, how: str, end: float, chance: Random) -> None:
