@@ -47,7 +47,9 @@ def main() -> int:
     go = Program(str(arguments.binary.resolve()), is_ours=False)
     if not Path(go.path).is_file() or not go.is_go:
         parser.error(f"{go.path} is not a Go wesher")
-    stdout, begin = sys.stdout, time.monotonic()
+
+    stdout = sys.stdout
+    begin = time.monotonic()
     with redirect_stdout(sys.stderr), Lab(4) as lab:
         for step in take_steps(lab.nodes, go, Program(wesher_command(), is_ours=True), arguments.restarts):
             seconds = until(partial(is_mesh, step.nodes, step.held), STEP_TIMEOUT_S, step.name)
@@ -115,7 +117,8 @@ def is_mesh(nodes: Sequence[Node], held: Mapping[str, Sequence[str]]) -> bool:
     """Return True, or raise AssertionError with the first thing that is wrong."""
     for node in nodes:
         others = [other for other in nodes if other is not node]
-        names, keys = list_names(node), peer_keys(node)
+        names = list_names(node)
+        keys = peer_keys(node)
         expected = [*(other.name for other in others), *held.get(node.name, ())]
         assert names == sorted(expected), f"{node.name} has the names {names}"
         assert keys == set(map(public_key, others)), f"{node.name} has the peers {keys}"

@@ -92,20 +92,28 @@ def draw(lines: Sequence[str]) -> str:
     columns = max(sum(len(text) for _, text in row) for row in rows)
     assert columns <= COLUMNS, f"{columns} columns are too many"
     assert len(rows) <= MAX_LINES, f"{len(rows)} lines are too many"
-    width, height = round(columns * CELL_WIDTH) + 2 * MARGIN, len(rows) * LINE_HEIGHT + 2 * MARGIN
+
+    width = round(columns * CELL_WIDTH) + 2 * MARGIN
+    height = len(rows) * LINE_HEIGHT + 2 * MARGIN
     svg = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
         ' font-family="ui-monospace, Menlo, Consolas, DejaVu Sans Mono, Liberation Mono, monospace" font-size="14">',
         '<rect width="100%" height="100%" rx="8" fill="#151b23"/>',
     ]
     for number, row in enumerate(rows):
-        weight = ' font-weight="bold"' * any(colour == COLOURS["1"] for colour, _ in row)
-        spans = "".join(f'<tspan fill="{colour}"{weight}>{escape(text)}</tspan>' for colour, text in row)
+        spans = _draw_spans(row)
         if spans:
             svg.append(
                 f'<text x="{MARGIN}" y="{MARGIN + 15 + number * LINE_HEIGHT}" xml:space="preserve">{spans}</text>'
             )
     return "\n".join([*svg, "</svg>", ""])
+
+
+def _draw_spans(row: Sequence[tuple[str, str]]) -> str:
+    """Return the SVG for the coloured texts of a row. If one of them is bold, all are."""
+    is_bold = any(colour == COLOURS["1"] for colour, _ in row)
+    weight = ' font-weight="bold"' if is_bold else ""
+    return "".join(f'<tspan fill="{colour}"{weight}>{escape(text)}</tspan>' for colour, text in row)
 
 
 def main() -> None:
