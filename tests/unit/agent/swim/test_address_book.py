@@ -246,15 +246,22 @@ def test_a_watch_is_told_of_every_change_to_a_member_or_its_working_address() ->
     node = make_node_with("b", "c")
     changed = node.watch_members()
     assert changed == {"a", "b", "c"}
-    for change in (
-        lambda: make_neighbour(node, "b"),
-        lambda: node.set_addresses({"b": []}),
-        lambda: node.receive_datagram(sealed(Dead(1, "b", "b")), endpoint(2), START),
-        lambda: node.forget("b", START),
-    ):
-        changed.clear()
-        change()
-        assert changed == {"b"}
+
+    changed.clear()
+    make_neighbour(node, "b")
+    assert changed == {"b"}
+
+    changed.clear()
+    node.set_addresses({"b": []})
+    assert changed == {"b"}
+
+    changed.clear()
+    node.receive_datagram(sealed(Dead(1, "b", "b")), endpoint(2), START)
+    assert changed == {"b"}
+
+    changed.clear()
+    node.forget("b", START)
+    assert changed == {"b"}
 
 
 @pytest.mark.parametrize(

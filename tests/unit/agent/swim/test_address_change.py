@@ -26,7 +26,7 @@ from tests.unit.agent.swim.single_node import (
     take_packets,
     take_stream_actions,
 )
-from tests.unit.agent.swim.virtual_network import PORT, START, TODAY, VirtualNetwork, endpoint, make_node
+from tests.unit.agent.swim.virtual_network import PORT, START, TODAY, VirtualNetwork, all_see_live, endpoint, make_node
 from wesher.agent.swim.address_change import LEAVE_PROPAGATION_S, RESEND_INTERVAL_S, AddressChange
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.event import (
@@ -439,13 +439,16 @@ def test_all_members_follow_a_running_node_to_its_new_address(profile, direct_re
     for host in hosts[1:]:
         network.join(host, hosts[0])
     network.run(5)
-    moved, others = hosts[5], hosts[:5]
+
+    *other_hosts, moved = hosts
     network.move(moved, THERE, confidants=direct_recipients)
+
+    def is_move_known() -> bool:
+        return all(host.member("n6").endpoint == THERE for host in other_hosts)
+
     step = config.probe_interval * config.probe_overlap + config.gossip_interval + 1
-    network.until(
-        lambda: all(host.member("n6").endpoint == THERE for host in others), within=LEAVE_PROPAGATION_S + 3 * step
-    )
-    network.until(lambda: all("n6" in host.live() for host in others), within=step)
+    network.until(is_move_known, within=LEAVE_PROPAGATION_S + 3 * step)
+    network.until(lambda: all_see_live(other_hosts, "n6"), within=step)
     assert moved.live() == {host.node.identity.name for host in hosts}
     assert all(host.events(NameConflictDetected) == [] for host in hosts)
 

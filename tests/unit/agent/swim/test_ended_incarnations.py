@@ -22,7 +22,7 @@ from tests.unit.agent.swim.single_node import (
     take_packets,
     take_stream_actions,
 )
-from tests.unit.agent.swim.virtual_network import START, TODAY, VirtualNetwork, endpoint
+from tests.unit.agent.swim.virtual_network import START, TODAY, VirtualNetwork, all_count_live, endpoint
 from wesher.agent.swim.ended_incarnations import EndedIncarnations
 from wesher.agent.swim.event import MemberJoined
 from wesher.agent.swim.io import StreamConnected, StreamData
@@ -69,12 +69,17 @@ def test_two_halves_that_have_forgotten_each_other_are_joined_by_one_push_pull()
     network = VirtualNetwork(42)
     hosts = network.start_mesh(8)
     inside = {host.at for host in hosts[:4]}
+
+    def is_other_half_forgotten() -> bool:
+        return all(len(host.node.members()) == 4 for host in hosts)
+
     network.weather.cut = lambda _, source, to: (source in inside) != (to in inside)
-    network.until(lambda: all(len(host.node.members()) == 4 for host in hosts), within=300)
+    network.until(is_other_half_forgotten, within=300)
+
     network.weather.cut = nothing_is_cut
     network.join(hosts[0], hosts[7])
-    network.until(lambda: all(len(host.live()) == 8 for host in (hosts[0], hosts[7])), within=1)
-    network.until(lambda: all(len(host.live()) == 8 for host in hosts), within=3 * LAN.push_pull_interval)
+    network.until(lambda: all_count_live((hosts[0], hosts[7]), 8), within=1)
+    network.until(lambda: all_count_live(hosts, 8), within=3 * LAN.push_pull_interval)
 
 
 @pytest.mark.guards("T-54")

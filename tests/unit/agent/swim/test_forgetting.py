@@ -20,7 +20,15 @@ from tests.unit.agent.swim.single_node import (
     take_stream_actions,
     wait_for_ping,
 )
-from tests.unit.agent.swim.virtual_network import START, TODAY, VirtualNetwork, endpoint
+from tests.unit.agent.swim.virtual_network import (
+    START,
+    TODAY,
+    Host,
+    VirtualNetwork,
+    all_see_live,
+    all_see_state,
+    endpoint,
+)
 from wesher.agent.swim.event import MemberForgotten, MemberGone, MemberJoined
 from wesher.agent.swim.forgetting import FORGET_MESSAGE_TTL_S, ForgetDecision, ForgetStore, decide_forget, is_expired
 from wesher.agent.swim.io import StreamAccepted, StreamData
@@ -403,18 +411,24 @@ def test_the_forget_messages_of_a_push_pull_are_applied(state, forgotten):
 # --- a whole mesh
 
 
+def all_have_forgotten(hosts: list[Host], name: str) -> bool:
+    return all(host.member(name) is None for host in hosts)
+
+
 def test_a_failed_member_is_forgotten_by_all_nodes_and_by_later_ones():
     """Running nodes get the message by gossip within seconds. A later node gets it with its first push/pull."""
     network = VirtualNetwork(40)
     hosts = network.start_mesh(8)
-    here = [host for number, host in enumerate(hosts, 1) if number != 3]
+    here = hosts[:2] + hosts[3:]
     network.crash("n3")
-    network.until(lambda: all(host.state_of("n3") is NodeState.DEAD for host in here), within=60)
+    network.until(lambda: all_see_state(here, "n3", NodeState.DEAD), within=60)
+
     network.forget(here[0], "n3")
     network.until(lambda: all(host.events(MemberForgotten) for host in here), within=5)
-    assert all(host.member("n3") is None for host in here)
+    assert all_have_forgotten(here, "n3")
     network.run(120)
     assert all(host.events(MemberForgotten) == [MemberForgotten("n3")] for host in here)
+
     late = network.start("late", 50)
     network.join(late, here[1])
     network.until(lambda: late.events(MemberForgotten) == [MemberForgotten("n3")], within=5)
@@ -425,14 +439,15 @@ def test_a_live_member_that_was_forgotten_during_a_cut_comes_back():
     network = VirtualNetwork(41)
     *here, alone = network.start_mesh(5)
     network.weather.cut = lambda _, source, to: (source == alone.at) != (to == alone.at)
-    network.until(lambda: all(host.state_of("n5") is NodeState.DEAD for host in here), within=60)
+    network.until(lambda: all_see_state(here, "n5", NodeState.DEAD), within=60)
     network.forget(here[0], "n5")
-    network.until(lambda: all(host.member("n5") is None for host in here), within=5)
+    network.until(lambda: all_have_forgotten(here, "n5"), within=5)
+
     network.weather.cut = nothing_is_cut
     network.join(alone, here[2])
-    network.until(lambda: all("n5" in host.live() for host in here), within=5)
+    network.until(lambda: all_see_live(here, "n5"), within=5)
     network.run(60)
-    assert all("n5" in host.live() for host in here)
+    assert all_see_live(here, "n5")
 
 
 def test_a_member_that_has_left_with_an_incarnation_in_the_future_can_be_forgotten():

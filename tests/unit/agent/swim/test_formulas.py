@@ -53,7 +53,10 @@ def test_the_factor_for_the_number_of_members_is_cut_and_not_rounded():
 
 def test_gos_table_of_remaining_times_is_complete():
     """It has a row for each number of confirmations, if one to four are expected."""
-    assert [(k, n) for k, n, _ in REMAINING] == [(k, n) for k in range(1, 5) for n in range(k + 1)]
+    expected_rows = []
+    for k in range(1, 5):
+        expected_rows += [(k, n) for n in range(k + 1)]
+    assert [(k, n) for k, n, _ in REMAINING] == expected_rows
 
 
 @pytest.mark.parametrize(("wanted", "confirmations", "expected"), REMAINING)

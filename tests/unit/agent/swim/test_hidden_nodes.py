@@ -339,11 +339,11 @@ def test_a_hidden_node_that_returns_with_a_lower_incarnation_learns_of_its_death
     node.receive_stream(StreamAccepted(7), START)
     node.receive_stream(StreamData(7, stream(request)), START)
     (_, answer), _ = take_stream_actions(node)
-    deaths = [(one.name, one.incarnation) for one in answer.nodes if one.state is NodeState.DEAD]
-    assert deaths == [("c", TODAY)] * is_in_answer
+    deaths = [(record.name, record.incarnation) for record in answer.nodes if record.state is NodeState.DEAD]
+    assert deaths == ([("c", TODAY)] if is_in_answer else [])
 
     node.receive_datagram(sealed(alive("c", 3, incarnation, meta)), endpoint(2), START + 1)
-    assert take_messages(node, Suspect) == [(endpoint(2), Suspect(TODAY, "c", "a"))] * is_passed_on
+    assert take_messages(node, Suspect) == ([(endpoint(2), Suspect(TODAY, "c", "a"))] if is_passed_on else [])
 
 
 @pytest.mark.parametrize("obstacle", [None, "public", "another address", "gone", "answers already"])

@@ -156,9 +156,12 @@ def test_a_sample_has_different_eligible_members(seed, count, size):
 def test_every_eligible_member_can_be_sampled(size):
     """memberlist before 0.6 misses some members in small clusters. In a large table, not all members are looked at."""
     members = make_table(5, *(member(f"n{number}") for number in range(size)))
-    found = Counter(m.name for _ in range(100 * size) for m in members.sample(2, lambda m: m.name != "n1"))
-    assert len(found) == size  # with "self", and without "n1"
-    assert min(found.values()) > 140  # expected are 200 each, with a standard deviation of 14
+    times_sampled = Counter()
+    for _ in range(100 * size):
+        sample = members.sample(2, lambda m: m.name != "n1")
+        times_sampled.update(m.name for m in sample)
+    assert len(times_sampled) == size  # with "self", and without "n1"
+    assert min(times_sampled.values()) > 140  # expected are 200 each, with a standard deviation of 14
 
 
 def test_a_sample_of_a_large_mesh_looks_at_few_members():

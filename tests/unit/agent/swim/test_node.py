@@ -271,6 +271,15 @@ def with_matching_number(message: Message, first: int) -> Message:
     return replace(message, seq_no=(first + message.seq_no) % (1 << 32)) if is_answer else message
 
 
+def check_early_timer_does_nothing(node: Node, now: float, fraction: float) -> None:
+    """Call the timer after this fraction of the time until it is due, but always before that."""
+    node.drain_actions()
+    deadline = node.get_timer()
+    if deadline > now:
+        node.handle_timer(now + fraction * (deadline - now) * 0.999)
+        assert (node.drain_actions(), node.get_timer()) == ([], deadline)
+
+
 @given(st.integers(0, 2**32), st.lists(inputs, max_size=40))
 def test_no_input_stops_the_timers_or_changes_the_nodes_identity(seed, steps):
     """After a timer, the next one is later. A call before that does nothing. No input raises an exception.
@@ -279,23 +288,20 @@ def test_no_input_stops_the_timers_or_changes_the_nodes_identity(seed, steps):
     """
     node = make_node("a", HERE, rng=Random(seed))
     first = node._prober._first_seq_no
-    now, leaving = START, False
+    now = START
+    is_leaving = False
+
     for kind, value in steps:
         match kind:
             case "datagram":
-                node.receive_datagram(
-                    sealed(*(with_matching_number(message, first) for message in value)), STRANGER, now
-                )
+                received = [with_matching_number(message, first) for message in value]
+                node.receive_datagram(sealed(*received), STRANGER, now)
             case "wait":
                 now += value
                 node.handle_timer(now)
                 assert node.get_timer() > now
             case "early":
-                node.drain_actions()
-                deadline = node.get_timer()
-                if deadline > now:
-                    node.handle_timer(now + value * (deadline - now) * 0.999)
-                    assert (node.drain_actions(), node.get_timer()) == ([], deadline)
+                check_early_timer_does_nothing(node, now, value)
             case "accept":
                 node.receive_stream(StreamAccepted(2 * value + 1), now)
             case "end":
@@ -308,10 +314,11 @@ def test_no_input_stops_the_timers_or_changes_the_nodes_identity(seed, steps):
                 node.join([endpoint(value)], now)
             case "leave":
                 node.leave(now)
-                leaving = True
+                is_leaving = True
             case "meta":
                 node.update_meta(value)
-        assert node.me.state is (NodeState.LEFT if leaving else NodeState.ALIVE)
+
+        assert node.me.state is (NodeState.LEFT if is_leaving else NodeState.ALIVE)
         assert node.me.endpoint == HERE
         assert {n.name for n in node.members() if n.state is NodeState.SUSPECT} == set(node._membership._suspicions)
 

@@ -260,12 +260,15 @@ def test_a_tokens_node_whose_name_is_taken_asks_again_after_three_seconds(networ
     network.sent.clear()
     while not count_requests(network, machine):
         network.run(0.5)
+
     namesake = replace(A, name=keys.name, chain=(OWNER.approve(keys.name, A.public_key, A.gossip.public_key),))
-    listed = (PushNodeState(keys.name, A.at.ip.packed, A.at.port, namesake.meta, 1, NodeState.ALIVE),) * is_taken
+    namesake_record = PushNodeState(keys.name, A.at.ip.packed, A.at.port, namesake.meta, 1, NodeState.ALIVE)
+    listed = (namesake_record,) if is_taken else ()
     server = network.machines.pop(B.at)
     network.outsider = lambda request: B.seal(encode(PushPull(True, listed)), keys, Envelope.from_bytes(request).nonce)
     network.join(machine, B.at)
     network.machines[B.at] = server
+
     network.sent.clear()
     network.run(2.5)
     assert count_requests(network, machine) == 0

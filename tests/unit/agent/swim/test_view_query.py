@@ -67,7 +67,13 @@ def take_handshakes(node: Node) -> list[Handshake] | None:
     """Return the handshakes in the only answer of the node, or None if it reports none."""
     (answer,) = [message for _, message in take_stream_actions(node) if isinstance(message, PushPull)]
     reports = decode_extensions(answer.user_state) if answer.user_state else ()
-    return [tunnel for report in reports for tunnel in report.handshakes] if reports else None
+    if not reports:
+        return None
+
+    handshakes = []
+    for report in reports:
+        handshakes += report.handshakes
+    return handshakes
 
 
 # --- the node that asks

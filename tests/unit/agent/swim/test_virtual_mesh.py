@@ -13,7 +13,15 @@ import pytest
 
 from tests.sim.network import HIDDEN
 from tests.sim.underlay import nothing_is_cut
-from tests.unit.agent.swim.virtual_network import START, Host, VirtualNetwork, Weather, endpoint
+from tests.unit.agent.swim.virtual_network import (
+    START,
+    Host,
+    VirtualNetwork,
+    Weather,
+    all_count_live,
+    all_see_state,
+    endpoint,
+)
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.event import (
     LeaveFinished,
@@ -327,16 +335,20 @@ def test_a_silent_node_is_suspected_and_then_declared_dead_in_time(seed):
     network = VirtualNetwork(seed)
     hosts = network.start_mesh(3)
     network.run(5)
-    silent, others = hosts[1], (hosts[0], hosts[2])
+
+    silent = hosts[1]
+    survivors = (hosts[0], hosts[2])
     network.crash("n2")
     begin = network.now
-    network.until(lambda: all(host.state_of("n2") is NodeState.SUSPECT for host in others), within=4.0)
-    network.until(lambda: all(host.state_of("n2") is NodeState.DEAD for host in others), within=begin + 8 - network.now)
+    network.until(lambda: all_see_state(survivors, "n2", NodeState.SUSPECT), within=4.0)
+    network.until(lambda: all_see_state(survivors, "n2", NodeState.DEAD), within=begin + 8 - network.now)
     assert not silent.up
-    for host in others:
+
+    times = {}
+    for host in survivors:
         story = [(at, type(event)) for at, event in host.seen if at >= begin]
         assert [kind for _, kind in story] == [MemberSuspected, MemberGone]
-    times = {type(event): at for host in others for at, event in reversed(host.seen) if at >= begin}
+        times |= {kind: at for at, kind in story}
     assert times[MemberGone] - times[MemberSuspected] == pytest.approx(4.0, abs=0.3)  # not before the suspicion is over
 
 
@@ -373,17 +385,18 @@ def test_a_live_member_refutes_a_suspicion():
     hosts = network.start_mesh(5)
     network.weather.cut = isolate(hosts[0].at)
     network.until(lambda: any(host.events(MemberSuspected, about="n1") for host in hosts), within=20)
+
     network.weather.cut = Weather().cut
     network.until(lambda: all(host.member("n1").incarnation >= 2 for host in hosts[1:]), within=PUSH_PULL_TIME)
-    assert all(host.state_of("n1") is NodeState.ALIVE for host in hosts[1:])
+    assert all_see_state(hosts[1:], "n1", NodeState.ALIVE)
+
     network.run(30)
     for host in hosts:
         assert host.events(MemberGone) == []
     for host in hosts[1:]:
         if host.events(MemberSuspected, about="n1"):
-            assert [type(event) for event in host.events(MemberSuspected, MemberUpdated, about="n1")][
-                -1
-            ] is MemberUpdated
+            last_event = host.events(MemberSuspected, MemberUpdated, about="n1")[-1]
+            assert type(last_event) is MemberUpdated
 
 
 # --- restarts
@@ -487,15 +500,17 @@ def test_both_sides_of_a_cut_declare_each_other_dead_and_a_join_heals_it(seed):
     """
     network = VirtualNetwork(seed)
     hosts = network.start_mesh(6)
-    left, right = hosts[:3], hosts[3:]
+    left = hosts[:3]
+    right = hosts[3:]
     network.weather.cut = isolate(*(host.at for host in left))
-    network.until(lambda: all(len(host.live()) == 3 for host in hosts), within=60)
+    network.until(lambda: all_count_live(hosts, 3), within=60)
     assert all(host.live() == {"n1", "n2", "n3"} for host in left)
+
     network.weather.cut = Weather().cut
     network.join(left[0], right[0])
-    network.until(lambda: all(len(host.live()) == 6 for host in hosts), within=PUSH_PULL_TIME)
+    network.until(lambda: all_count_live(hosts, 6), within=PUSH_PULL_TIME)
     network.run(20)
-    assert all(len(host.live()) == 6 for host in hosts)
+    assert all_count_live(hosts, 6)
 
 
 # --- random numbers, packet loss and idle meshes

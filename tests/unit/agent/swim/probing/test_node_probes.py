@@ -211,6 +211,16 @@ def test_only_alive_members_are_asked_to_relay(state):
     assert relays == ([endpoint(3)] if state is NodeState.ALIVE else [])
 
 
+def list_indirect_pings(actions) -> list[tuple[Endpoint, IndirectPing]]:
+    """Return the requests for indirect pings that these actions send, with their destinations."""
+    requests = []
+    for action in actions:
+        if isinstance(action, SendDatagram):
+            messages = decrypt_packet(action.data, RING).messages
+            requests += [(action.to, message) for message in messages if isinstance(message, IndirectPing)]
+    return requests
+
+
 def test_an_ack_with_another_number_does_not_end_a_probe():
     """Then relays and a stream ping follow, with the number of the probe. In the end, the member is suspected."""
     node = make_node_with("b", "c", "d", "e")
@@ -218,19 +228,14 @@ def test_an_ack_with_another_number_does_not_end_a_probe():
     node.receive_datagram(sealed(Ack(ping.seq_no + 1)), to, now + 0.1)
     node.handle_timer(now + LAN.probe_timeout)
     actions = node.drain_actions()
-    requests = [
-        (action.to, message)
-        for action in actions
-        if isinstance(action, SendDatagram)
-        for message in decrypt_packet(action.data, RING).messages
-        if isinstance(message, IndirectPing)
-    ]
+    requests = list_indirect_pings(actions)
     assert [action.to for action in actions if isinstance(action, Connect)] == [to]
     assert {relay for relay, _ in requests} == {endpoint(number) for number in range(2, 6)} - {to}
     assert {message for _, message in requests} == {
         IndirectPing(ping.seq_no, to.ip.packed, PORT, ping.node, True, HERE.ip.packed, PORT, "a")
     }
     assert node.drain_events() == []
+
     node.handle_timer(now + LAN.probe_interval)
     assert [(type(event), event.member.name) for event in node.drain_events()] == [(MemberSuspected, ping.node)]
     assert find_member(node, ping.node).state is NodeState.SUSPECT

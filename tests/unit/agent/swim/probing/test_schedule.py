@@ -52,7 +52,10 @@ class Scheduled:
 @given(public=st.integers(1, 4), hidden=st.integers(0, 300), go=st.integers(0, 2))
 def test_each_hidden_member_has_one_watcher_as_far_as_there_is_room(public: int, hidden: int, go: int) -> None:
     nodes = [Scheduled(f"public{number}", public=public, hidden=hidden, go=go) for number in range(public)]
-    watched = [one.name for node in nodes for _ in range(WATCH_INTERVALS) for one in node.schedule.take_watched(0)]
+    watched = []
+    for node in nodes:
+        for _ in range(WATCH_INTERVALS):
+            watched += [member.name for member in node.schedule.take_watched(0)]
     assert len(watched) == len(set(watched)) == min(hidden, public * MAX_WATCHED)
 
 
