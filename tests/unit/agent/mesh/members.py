@@ -40,8 +40,9 @@ def metadata(
 ) -> bytes:
     """Return honest metadata of `name`. Without a `claim` they are those of a Go node. The other arguments replace
     single values."""
-    own = address or derive(net, name.encode(), 0), public_key or key(name), form, claim
-    return encode(NodeMeta(*own, certificate=certificate))
+    address = address or derive(net, name.encode(), 0)
+    public_key = public_key or key(name)
+    return encode(NodeMeta(address, public_key, form, claim, certificate=certificate))
 
 
 def member(

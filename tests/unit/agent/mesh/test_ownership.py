@@ -132,9 +132,9 @@ def test_an_invalid_statement_and_one_of_a_later_version_change_nothing(statemen
 @pytest.mark.parametrize(
     "make",
     [
-        lambda one: approve(one, A),
-        lambda one: one.revoke(A.public_key),
-        lambda one: one.grant(TOKEN, "web-", OWNER.net),
+        lambda signer: approve(signer, A),
+        lambda signer: signer.revoke(A.public_key),
+        lambda signer: signer.grant(TOKEN, "web-", OWNER.net),
     ],
 )
 def test_a_statement_counts_only_with_an_owners_signature_for_this_mesh(make):
@@ -240,8 +240,10 @@ def test_a_node_detects_that_its_key_was_approved_under_another_name(approved, n
     "meta", [A.meta, make_keys("a", STRANGER).meta, WAITING.meta, A.encode_meta(None)], ids=range(4)
 )
 def test_a_node_is_admitted_if_it_is_signed_or_exempt_and_its_key_is_not_revoked(unsigned, is_revoked, meta):
-    ownership = start(*[OWNER.revoke(A.public_key)] * is_revoked, unsigned=unsigned)
-    is_signed, is_exempt = meta == A.meta, unsigned in (("a",), ("",))
+    revocations = [OWNER.revoke(A.public_key)] if is_revoked else []
+    ownership = start(*revocations, unsigned=unsigned)
+    is_signed = meta == A.meta
+    is_exempt = unsigned in (("a",), ("",))
     assert ownership.is_admitted("a", meta) is (not is_revoked and (is_signed or is_exempt))
     assert ownership.find_gossip_key("a", meta) == (A.gossip.public_key if is_signed and not is_revoked else None)
 

@@ -3,7 +3,7 @@ break the helper's protocol."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address
 
@@ -21,6 +21,10 @@ from wesher.agent.mesh.peer_selection import Refusal, select_peers
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import AddressClaim
 from wesher.common.wire.messages import NodeState
+
+
+def list_names(named: Iterable[Peer | Member]) -> list[str]:
+    return [item.name for item in named]
 
 
 def check_unique(peers: Sequence[Peer]) -> None:
@@ -312,13 +316,17 @@ def test_an_active_peer_with_a_working_tunnel_stays_and_the_selection_settles(be
     """The claims of others do not matter. Unless an active peer is refused, the first selection is already final."""
     active_peers = accepted(before)
     proven = {p.public_key for p in active_peers.values()}
-    claimed = [p for m in members for p in select_peers([m], TINY_POLICY, {}).peers]
-    found = select_peers(members, TINY_POLICY, active_peers, (), proven)
-    assert {p for p in claimed if active_peers.get(p.name) == p} <= set(found.peers)
+    claimed = []
+    for rival in members:
+        claimed += select_peers([rival], TINY_POLICY, {}).peers
+    selection = select_peers(members, TINY_POLICY, active_peers, (), proven)
+    assert {p for p in claimed if active_peers.get(p.name) == p} <= set(selection.peers)
+
+    active_member_names = active_peers.keys() & list_names(members)
     for handshakes in (proven, set()):
         first, *_, last_but_one, last = select_repeatedly(members, active_peers, handshakes)
         assert last == last_but_one
-        if active_peers.keys() & {m.name for m in members} <= {p.name for p in first}:
+        if active_member_names <= set(list_names(first)):
             assert last == first
 
 
@@ -485,12 +493,12 @@ def test_if_there_are_too_many_members_the_first_ones_get_the_places(active_name
     good = [member(name) for name in ("z", "x", "y")]
     flood = [member(f"a{number:03}") for number in range(50)]
     active_peers = {name: peer(name) for name in active_names}
-    found = select_peers([*good, *flood], FEW, active_peers)
-    assert [p.name for p in found.peers] == ["x", "y", "z"]
-    assert found.is_over_limit
-    assert {(r.name, r.peer_reason, r.hosts_reason) for r in found.refused} == {
-        (f"a{number:03}", "PEER_TOO_MANY", "") for number in range(50)
-    }
+
+    selection = select_peers([*good, *flood], FEW, active_peers)
+    assert list_names(selection.peers) == ["x", "y", "z"]
+    assert selection.is_over_limit
+    refusals = {(refusal.name, refusal.peer_reason, refusal.hosts_reason) for refusal in selection.refused}
+    assert refusals == {(f"a{number:03}", "PEER_TOO_MANY", "") for number in range(50)}
     assert not select_peers(good, FEW, active_peers).is_over_limit
 
 

@@ -18,6 +18,16 @@ from wesher.agent.swim.member import Member
 some_names = st.sets(st.sampled_from(RIVALS))
 
 
+def change_a_member(table: dict[str, Member], data: st.DataObject) -> str:
+    """Add, replace or remove a random member of the table, and return its name."""
+    change = data.draw(a_rival() | st.sampled_from(RIVALS))
+    if isinstance(change, Member):
+        table[change.name] = change
+        return change.name
+    table.pop(change, None)
+    return change
+
+
 @pytest.mark.full
 @settings(max_examples=200)
 @given(st.sampled_from([2, 4, 1000]), st.data())
@@ -27,18 +37,18 @@ def test_no_history_of_changes_leads_to_other_peers_than_a_fresh_start(max_peers
     wanted: dict[str, Peer] = {}
     selector = PeerSelector(table.get, lambda: list(table.values()))
     for _ in range(data.draw(st.integers(1, 12))):
-        change = data.draw(a_rival() | st.sampled_from(RIVALS))
-        if isinstance(change, Member):
-            table[name := change.name] = change
-        else:
-            table.pop(name := change, None)
+        changed_name = change_a_member(table, data)
         policy = replace(policy, revoked=data.draw(st.sampled_from([*[policy.revoked] * 8, {key("a")}])))
-        refused, retained, working = (data.draw(some_names) for _ in range(3))
+        refused = data.draw(some_names)
+        not_retained = data.draw(some_names)
+        working = data.draw(some_names)
+
         active = {name: peer for name, peer in wanted.items() if name not in refused}
         absent = [peer for name, peer in active.items() if name not in table or not table[name].is_live]
-        inputs = policy, active, [peer for peer in absent if peer.name not in retained], set(map(key, working)), refused
+        retained = [peer for peer in absent if peer.name not in not_retained]
+        inputs = policy, active, retained, set(map(key, working)), refused
 
-        changes = selector.select({name}, *inputs)
+        changes = selector.select({changed_name}, *inputs)
         wanted = {name: peer for name, peer in (wanted | changes).items() if peer is not None}
         afresh = select_peers(table.values(), *inputs)
         assert (set(wanted.values()), selector.refused) == (set(afresh.peers), list(afresh.refused))

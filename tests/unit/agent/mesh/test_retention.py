@@ -3,6 +3,7 @@ run stay until gossip knows their members."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address
 
@@ -333,14 +334,34 @@ a_step = st.tuples(
 )
 
 
+def index_by_name(peers: Iterable[Peer]) -> dict[str, Peer]:
+    return {p.name: p for p in peers}
+
+
+def check_agreement_with_gossip(
+    retained: RetainedPeers, kept_peers: Sequence[Peer], members: list[Member], allowed_names: set[str]
+) -> None:
+    """Check that each kept peer is listed once, has one of `allowed_names`, and belongs to no live member."""
+    names = {p.name for p in kept_peers}
+    assert len(names) == len(kept_peers)
+    left = names - retained._failed.keys() - retained._adopted.keys()
+    assert left <= {m.name for m in members if m.state is LEFT}
+    assert names <= allowed_names
+    assert not (names - left) & {m.name for m in members if m.state is not DEAD}
+
+
 @pytest.mark.full
 @given(st.lists(a_rival_record(), max_size=5, unique_by=lambda m: m.name), st.lists(a_step, max_size=15))
 def test_retained_peers_never_contradict_gossip_and_end_in_time(before, steps):
     """In every history, no peer of a live member is retained, none stays longer than its time, and in the end there is
     none."""
-    retained, now, members = make_retained_peers(), 0.0, []
-    active = {p.name: p for p in select_peers([replace(m, state=ALIVE) for m in before], TINY_POLICY, {}).peers}
+    retained = make_retained_peers()
+    alive_before = [replace(m, state=ALIVE) for m in before]
+    active = index_by_name(select_peers(alive_before, TINY_POLICY, {}).peers)
     retained.adopt(active.values())
+
+    now = 0.0
+    members = []
     last_seen = dict.fromkeys(RIVALS, 0.0)
     for wait, known, exchanged, forgotten in steps:
         now += wait
@@ -349,17 +370,15 @@ def test_retained_peers_never_contradict_gossip_and_end_in_time(before, steps):
             retained.on_push_pull(now)
         if forgotten is not None:
             retained.forget(forgotten)
-        kept = retained.update(members, active, now)
-        names = {p.name for p in kept}
-        assert len(names) == len(kept)
-        left = names - retained._failed.keys() - retained._adopted.keys()
-        assert left <= {m.name for m in members if m.state is LEFT}
-        assert names <= active.keys() - {forgotten}
-        assert not (names - left) & {m.name for m in members if m.state is not DEAD}
+
+        kept_peers = retained.update(members, active, now)
+        check_agreement_with_gossip(retained, kept_peers, members, allowed_names=active.keys() - {forgotten})
         last_seen |= {m.name: now for m in members}
         assert all(now < last_seen[name] + KEEP for name in retained._failed)
-        wanted = select_peers(members, TINY_POLICY, active, kept).peers
-        active = {p.name: p for p in wanted[: TINY_POLICY.pinned.max_peers]}
+
+        wanted = select_peers(members, TINY_POLICY, active, kept_peers).peers
+        active = index_by_name(wanted[: TINY_POLICY.pinned.max_peers])
+
     retained.on_push_pull(now)
     retained.update(members, active, now)
     for _ in RIVALS:

@@ -182,7 +182,9 @@ def test_a_visit_brings_the_revocation_whatever_the_thief_has_said(lie):
     laptop = network.start(LAPTOP)
     network.start(SERVER, OWNER.revoke(THIEF.public_key))
     told = [THIEF.alive(), SERVER.alive(9, OUTSIDE if lie == "it has moved" else None)]
-    for message in (*told, *[Dead(9, "server", "server")] * (lie == "it has left")):
+    if lie == "it has left":
+        told.append(Dead(9, "server", "server"))
+    for message in told:
         network.send(laptop, THIEF.seal(encode(message), LAPTOP), THIEF.at)
     if lie == "all streams are busy":
         laptop.node.join([OUTSIDE] * MAX_STREAMS, network.now)

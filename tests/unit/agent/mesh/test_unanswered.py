@@ -41,10 +41,12 @@ def test_only_a_live_peer_that_has_long_ignored_handshakes_is_listed(
 
 
 def test_a_peer_that_keeps_failing_and_returning_stays_listed_until_it_is_gone_for_good() -> None:
-    peers, listed = UnansweredPeers(), []
+    peers = UnansweredPeers()
+    listed = []
     for now, is_live in enumerate(([True] * 5 + [False] * 2) * 5 + [False] * 20):
         peers.observe({KEY: TRYING}, {KEY: is_live}.__getitem__, now)
-        listed += [now] * (KEY in peers.keys)
+        if KEY in peers.keys:
+            listed.append(now)
     assert listed == list(range(15, 42))
 
 

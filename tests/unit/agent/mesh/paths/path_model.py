@@ -39,7 +39,8 @@ class TwinPaths:
     it looks at every tunnel. Every test of the rules thereby shows that settled and idle tunnels can be left alone."""
 
     def __init__(self, key: bytes, rank_relay: Callable[[str], int]) -> None:
-        self._lazy, self._thorough = Paths(key, may_punch, rank_relay), Paths(key, may_punch, rank_relay)
+        self._lazy = Paths(key, may_punch, rank_relay)
+        self._thorough = Paths(key, may_punch, rank_relay)
         self._told: dict[bytes, object] = {}
         self._chosen: dict[bytes, Peer] = {}
 
@@ -53,7 +54,8 @@ class TwinPaths:
 
     @property
     def check_at(self) -> float:
-        assert self._lazy.check_at == min((one.check_at for one in self._thorough._tunnels.values()), default=inf)
+        tunnels = self._thorough._tunnels.values()
+        assert self._lazy.check_at == min((tunnel.check_at for tunnel in tunnels), default=inf)
         return self._lazy.check_at
 
     def observe(self, statuses: Collection[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
@@ -65,26 +67,35 @@ class TwinPaths:
     def choose(
         self, peers: list[Peer], reach: dict[str, Reach], relays: list[RelayPeer], now: float, *, is_hidden: bool
     ) -> list[Peer]:
-        by_key = {relay.public_key: relay for relay in relays}
-        told = {peer.public_key: (peer, reach[peer.name], by_key.get(peer.public_key), is_hidden) for peer in peers}
-        changed = [peer for peer in peers if told[peer.public_key] != self._told.get(peer.public_key)]
-        gone, self._told = self._told.keys() - told.keys(), told
+        changed, gone = self._take_changes(peers, reach, relays, is_hidden=is_hidden)
         self._chosen = {key: peer for key, peer in self._chosen.items() if key not in gone}
         for peer in self._lazy.choose(changed, reach, relays, now, is_hidden=is_hidden, gone=gone):
             self._chosen[peer.public_key] = peer
+
         chosen = self._thorough.choose(peers, reach, relays, now, is_hidden=is_hidden, gone=gone)
         assert {(peer, peer.is_reset) for peer in self._chosen.values()} == {(peer, peer.is_reset) for peer in chosen}
         assert self._describe(self._lazy) == self._describe(self._thorough)
         return chosen
 
+    def _take_changes(
+        self, peers: list[Peer], reach: dict[str, Reach], relays: list[RelayPeer], *, is_hidden: bool
+    ) -> tuple[list[Peer], set[bytes]]:
+        """Return the peers whose inputs have changed since the last call, and the keys of those that are gone."""
+        by_key = {relay.public_key: relay for relay in relays}
+        told = {peer.public_key: (peer, reach[peer.name], by_key.get(peer.public_key), is_hidden) for peer in peers}
+        changed = [peer for peer in peers if told[peer.public_key] != self._told.get(peer.public_key)]
+        gone = self._told.keys() - told.keys()
+        self._told = told
+        return changed, gone
+
     def _describe(self, paths: Paths) -> object:
         """Leave out the time of the last reading, which only matters through `check_at`."""
         return {
             key: (
-                replace(one, silence=None, idle_status=None),
-                vars(one.silence) | {"_observed_at": one.check_at, "_get_lag": None, "_get_round_trip": None},
+                replace(tunnel, silence=None, idle_status=None),
+                vars(tunnel.silence) | {"_observed_at": tunnel.check_at, "_get_lag": None, "_get_round_trip": None},
             )
-            for key, one in paths._tunnels.items()
+            for key, tunnel in paths._tunnels.items()
         }
 
 
@@ -92,13 +103,18 @@ class Node:
     """A node with the tunnel to PEER and to two relays. Packets pass on the paths in `working`."""
 
     def __init__(self, reach: Reach, *, key: bytes = LOWER, is_hidden: bool = False) -> None:
-        self.key, self.paths, self.is_hidden, self.now = key, TwinPaths(key, self._rank_relay), is_hidden, 0.0
+        self.key = key
+        self.paths = TwinPaths(key, self._rank_relay)
+        self.is_hidden = is_hidden
+        self.now = 0.0
+
         self.peers = [PEER, R1, R2]
         self.reach = {"peer": reach} | {
             r.name: Reach([r.endpoint], r.endpoint, r.endpoint, {4}, True) for r in (R1, R2)
         }
         self.relays = [RelayPeer(R1.public_key, VIA_R1, {4}), RelayPeer(R2.public_key, VIA_R2, {4, 6})]
         self.working = {PUBLIC, LOCAL, NAT, R1.endpoint, R2.endpoint, R1.overlay_addr, R2.overlay_addr}
+
         self.device: dict[str, PeerStatus] = {}
         self.chosen: dict[str, Path] = {}
         self.resets: list[Path] = []
@@ -122,7 +138,8 @@ class Node:
                 self.device[peer.name] = PeerStatus(peer.public_key, None, 0, 0, 0)
             if path.endpoint != LEARNED and (peer.is_reset or path != self.chosen.get(peer.name)):
                 self.roam(path.endpoint, peer.name, path.relay_port or path.nat_port or WIREGUARD_PORT)
-            resets += [path] * (peer.is_reset and peer.name == "peer")
+            if peer.is_reset and peer.name == "peer":
+                resets.append(path)
             self.chosen[peer.name] = path
 
     def _rank_relay(self, name: str) -> int:
@@ -158,10 +175,8 @@ class Node:
         while self.now < end:
             self.now += 0.5
             for name, old in self.device.items():
-                sent, received = (
-                    sent_bytes * (old.endpoint not in unroutable),
-                    sent_bytes * (old.endpoint in self.working),
-                )
+                sent = 0 if old.endpoint in unroutable else sent_bytes
+                received = sent_bytes if old.endpoint in self.working else 0
                 if sent or received:
                     self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
             if self.paths.observe(self.device.values(), self.now)[0]:
@@ -180,7 +195,8 @@ def make_relayed_node(reach: Reach = HIDDEN, *, key: bytes = LOWER, is_hidden: b
 
 
 def time_next_reset(node: Node) -> float:
-    began_at, before = node.now, len(node.resets)
-    while len(node.resets) == before and node.now < began_at + 1000:
+    began_at = node.now
+    resets_before = len(node.resets)
+    while len(node.resets) == resets_before and node.now < began_at + 1000:
         node.run(0.5)
     return node.now - began_at

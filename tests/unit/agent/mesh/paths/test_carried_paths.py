@@ -163,11 +163,14 @@ def test_a_new_carrier_repeats_the_handshakes_that_were_waiting_for_it(is_waitin
     node = Node(HIDDEN, is_hidden=True)
     node.working = {LOOPBACK} if is_waiting else {LOOPBACK, R1.overlay_addr}
     node.reach[R1.name] = node.reach[R1.name]._replace(working=None, tcp_addresses=[R1.endpoint], prefers_tcp=True)
-    node.relays, node.now = node.relays[:1], 1.0
+    node.relays = node.relays[:1]
+    node.now = 1.0
     node.choose()
+
     node.paths.on_udp_blocked(R1.public_key, node.now)
     node.run(2)
-    assert (node.chosen[R1.name], node.path, node.resets) == (CARRIED, VIA_R1, [VIA_R1] * is_waiting)
+    expected_resets = [VIA_R1] if is_waiting else []
+    assert (node.chosen[R1.name], node.path, node.resets) == (CARRIED, VIA_R1, expected_resets)
 
 
 def test_a_narrow_path_over_udp_is_still_better_than_tcp() -> None:

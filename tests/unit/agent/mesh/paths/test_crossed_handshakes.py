@@ -34,16 +34,22 @@ ESTABLISHED = replace(CROSSED, last_handshake=1, rx_bytes=148 + 32)
 def list_resets(*readings: PeerStatus, key: bytes = LOWER, reach: Reach = ANSWERING) -> list[tuple[float, bool]]:
     """Return when a new tunnel is reset until its path is given up, and whether a packet follows at once. WireGuard is
     read whenever `Paths` asks for it, and the last of `readings` repeats."""
-    paths, waiting, resets = Paths(key), list(readings), []
+    paths = Paths(key)
     paths.choose([PEER], {"peer": reach}, NO_RELAYS, 0.0, is_hidden=False)
     paths.on_applied(0.0)
+
+    waiting = list(readings)
+    resets = []
     for _ in range(100):
-        if (now := paths.check_at) == inf:
+        now = paths.check_at
+        if now == inf:
             return resets
-        if paths.observe([waiting.pop(0) if len(waiting) > 1 else waiting[0]], now)[0]:
+        reading = waiting.pop(0) if len(waiting) > 1 else waiting[0]
+        if paths.observe([reading], now)[0]:
             (peer,) = paths.choose([PEER], {"peer": reach}, NO_RELAYS, now, is_hidden=False)
             is_sent = paths.on_applied(now) == {PEER.public_key}
-            resets += [(now, is_sent)] * peer.is_reset
+            if peer.is_reset:
+                resets.append((now, is_sent))
     raise AssertionError("the readings never end")
 
 

@@ -123,7 +123,7 @@ def test_only_a_hidden_node_looks_for_a_wider_path_to_a_hidden_peer(is_hidden: b
     node = make_relayed_node(is_hidden=is_hidden)
     find_narrow(node, "peer")
     node.run(5)
-    assert node.resets == [VIA_R1] * is_hidden
+    assert node.resets == ([VIA_R1] if is_hidden else [])
 
 
 @pytest.mark.parametrize("is_hidden", [False, True])
@@ -135,7 +135,7 @@ def test_only_a_tunnel_that_cannot_carry_others_soon_searches_again(is_hidden: b
     node.now += FIRST_SEARCH_DELAY_S
     node.paths.on_measured(PEER.public_key, node.device["peer"].endpoint, WIDTH_BYTES + 16, node.now)
     node.run(2)
-    assert node.resets == [VIA_R1, VIA_R2, *[Path(PUBLIC)] * is_hidden]
+    assert node.resets == ([VIA_R1, VIA_R2, Path(PUBLIC)] if is_hidden else [VIA_R1, VIA_R2])
 
 
 def test_the_width_of_a_path_or_a_peer_that_is_gone_is_ignored() -> None:

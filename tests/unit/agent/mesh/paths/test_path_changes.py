@@ -430,7 +430,7 @@ def test_a_new_relay_over_tcp_restarts_only_a_handshake_that_is_still_unanswered
     assert (node.chosen[R2.name], node.resets) == (Path(LOOPBACK), [])
     node.relays.append(relay)
     node.choose()
-    assert node.resets == [VIA_R1] * is_waiting
+    assert node.resets == ([VIA_R1] if is_waiting else [])
 
 
 def test_the_removal_of_a_relay_does_not_disturb_the_idle_tunnels_that_never_used_it() -> None:

@@ -406,13 +406,22 @@ def test_no_history_leaves_a_tunnel_stuck(reach: Reach, key: bytes, is_hidden: b
 @pytest.mark.parametrize("is_peer_hidden", [False, True])
 def test_no_tunnel_of_a_large_mesh_is_given_up_before_its_first_packet(is_peer_hidden: bool) -> None:
     """A hidden peer sends that packet itself, and spreads its own in the same way."""
-    paths, last_packet_at = Paths(LOWER), HIGHER_KEY_PATH_DELAY_S + 4000 * FIRST_PACKET_SPREAD_PER_PEER_S
+    paths = Paths(LOWER)
     peers = [Peer(b"\x80" + n.to_bytes(31), PUBLIC + n, PEER.overlay_addr + n, f"n{n}") for n in range(4000)]
-    reach = {p.name: HIDDEN if is_peer_hidden else Reach([p.endpoint], p.endpoint, is_live=True) for p in peers}
+    reach = {}
+    idle = []
+    for peer in peers:
+        if is_peer_hidden:
+            reach[peer.name] = HIDDEN
+            idle.append(PeerStatus(peer.public_key, None, 0, 0, 0))
+        else:
+            reach[peer.name] = Reach([peer.endpoint], peer.endpoint, is_live=True)
+            idle.append(PeerStatus(peer.public_key, peer.endpoint, 0, 0, 0))
+
     paths.choose(peers, reach, (), 0.0, is_hidden=False)
     paths.on_applied(0.0)
-    idle = [PeerStatus(peer.public_key, None if is_peer_hidden else peer.endpoint, 0, 0, 0) for peer in peers]
     paths.observe(idle, 1.0)
+    last_packet_at = HIGHER_KEY_PATH_DELAY_S + 4000 * FIRST_PACKET_SPREAD_PER_PEER_S
     assert [paths.observe(idle, last_packet_at + wait_s)[0] for wait_s in (0.0, PATIENCE_S)] == [False, True]
 
 

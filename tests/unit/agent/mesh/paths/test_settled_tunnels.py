@@ -35,7 +35,10 @@ from wesher.agent.mesh.paths.tunnel_rules import Tunnel
 def hear_news(node: Node, peer: Peer, random: Random) -> None:
     public = Reach([peer.endpoint], peer.endpoint, peer.endpoint, {4})
     without_udp = public._replace(working=None, tcp_addresses=[peer.endpoint], prefers_tcp=random.random() < 0.5)
-    reach = random.choice([public, without_udp, *[HIDDEN, HIDDEN._replace(working=LOCAL)] * (peer is PEER)])
+    choices = [public, without_udp]
+    if peer is PEER:
+        choices += [HIDDEN, HIDDEN._replace(working=LOCAL)]
+    reach = random.choice(choices)
     node.reach[peer.name] = reach._replace(is_live=random.random() < 0.8)
     node.choose()
 
@@ -51,9 +54,11 @@ def roam(node: Node, peer: Peer, random: Random) -> None:
 
 
 def start_or_stop_relaying(node: Node, peer: Peer, _: Random) -> None:
-    others = [relay for relay in node.relays if relay.public_key != peer.public_key]
-    is_starting = others == node.relays and peer is not PEER
-    node.relays = others + [RelayPeer(peer.public_key, Path(peer.overlay_addr, 7946), {4})] * is_starting
+    relays = [relay for relay in node.relays if relay.public_key != peer.public_key]
+    is_starting = relays == node.relays and peer is not PEER
+    if is_starting:
+        relays.append(RelayPeer(peer.public_key, Path(peer.overlay_addr, 7946), {4}))
+    node.relays = relays
     node.choose()
 
 

@@ -144,7 +144,7 @@ def test_a_node_reopens_no_tunnel_to_a_go_node_and_none_that_the_peer_must_open(
 ) -> None:
     for reach in (ANSWERING, HIDDEN, ANSWERING._replace(is_go_node=True)):
         paths = Node(reach, key=HIGHER, is_hidden=is_hidden).paths
-        assert paths.list_reopenable([PEER], is_hidden=is_hidden) == [PEER] * (reach in reopenable)
+        assert paths.list_reopenable([PEER], is_hidden=is_hidden) == ([PEER] if reach in reopenable else [])
 
 
 def test_a_stale_tunnel_is_reopened_once_and_then_searches_like_a_new_one() -> None:

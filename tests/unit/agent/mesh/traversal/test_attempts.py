@@ -48,7 +48,13 @@ class Ends:
         self.now += wait_s - 1
         assert self.plan() == [None, None]
         self.now += 1
-        first = "" if lower.delay_s == higher.delay_s else "lower" if lower.delay_s < higher.delay_s else "higher"
+
+        if lower.delay_s == higher.delay_s:
+            first = ""
+        elif lower.delay_s < higher.delay_s:
+            first = "lower"
+        else:
+            first = "higher"
         return lower.endpoint.ip.version, first, wait_s
 
 
