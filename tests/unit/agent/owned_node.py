@@ -95,11 +95,17 @@ class Other:
 
     @property
     def certificate(self) -> Certificate:
-        signer, grants = (TOKEN, [OWNER.grant(TOKEN, self.name[:1], OWNER.net)]) if self.has_token else (OWNER, [])
-        own = signer.approve(self.name, self.public_key, self.gossip_key.public_key, str(self.address))
-        found = read_chain((own, *grants))
-        assert found is not None
-        return found
+        if self.has_token:
+            signer = TOKEN
+            grants = [OWNER.grant(TOKEN, self.name[:1], OWNER.net)]
+        else:
+            signer = OWNER
+            grants = []
+
+        approval = signer.approve(self.name, self.public_key, self.gossip_key.public_key, str(self.address))
+        certificate = read_chain((approval, *grants))
+        assert certificate is not None
+        return certificate
 
     @property
     def meta(self) -> bytes:
@@ -134,7 +140,9 @@ class OwnedNode:
         self.calls = DirectClient(self.helper)
         no_sockets: Any = None, None
         self.core = Core(config(meta_format="0.3"), self.disk, state, session, no_sockets, lambda _: None)
-        self.node, self.local_node = self.core.node, self.core.local_node
+
+        self.node = self.core.node
+        self.local_node = self.core.local_node
         self.ownership = self.local_node.ownership
         self.history = EventHistory(list)
         self.keys = Keys(self.core, self.calls, MemberLog(self.history), LogRateLimit(), lambda: None)

@@ -90,6 +90,9 @@ class RealNode:
         self.node.join([other], monotonic())
         self.gossip.process_output()
 
+    def list_events(self, kind: type[Event]) -> list[Event]:
+        return [event for event in self.events if isinstance(event, kind)]
+
     def live(self) -> set[str]:
         """Return the names of the live members that this node knows."""
         return {member.name for member in self.node.members() if member.is_live}
@@ -127,16 +130,13 @@ def test_two_nodes_join_each_other_over_loopback():
     async def scenario(a: RealNode, b: RealNode) -> None:
         b.join(a.endpoint)
         await wait_until(lambda: a.live() == b.live() == {"a", "b"})
-        assert [event for event in b.events if isinstance(event, PushPullFinished)] == [
-            PushPullFinished(a.endpoint, join=True)
-        ]
-        assert [event.member.meta for event in a.events if isinstance(event, MemberJoined)] == [b"b"]
+        assert b.list_events(PushPullFinished) == [PushPullFinished(a.endpoint, join=True)]
+        assert [event.member.meta for event in a.list_events(MemberJoined)] == [b"b"]
         await wait_until(lambda: bool(a.node.round_trips) and bool(b.node.round_trips))
+
         b.node.leave(monotonic())
         b.gossip.process_output()
-        await wait_until(
-            lambda: LeaveFinished() in b.events and any(isinstance(event, MemberGone) for event in a.events)
-        )
+        await wait_until(lambda: LeaveFinished() in b.events and bool(a.list_events(MemberGone)))
         assert a.live() == {"a"}
 
     run_scenario(scenario, "a", "b")

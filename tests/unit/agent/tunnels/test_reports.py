@@ -27,6 +27,10 @@ class Receiver:
         self.node.send_report = lambda request, report: self.sent.append((request, report))  # type: ignore[method-assign]
         self.dialled: list[int] = []
         self.may_connect = asyncio.Event()
+
+        def find_clock_problem(name: str) -> str:
+            return "CLOCK" if name in parts.get("skewed", ()) else ""
+
         peer_sync = SimpleNamespace(active_peers=parts.get("peers", {}), refused=parts.get("refused", ()))
         session = SimpleNamespace(address=ip_address("10.0.0.1"), pinned=SimpleNamespace(allow=(), guests=()))
         local_node = SimpleNamespace(members_unable_to_read=parts.get("unable", ()), session=session)
@@ -36,7 +40,7 @@ class Receiver:
             local_node,
             peer_sync,
             SimpleNamespace(read_tunnels=parts.get("read_tunnels")),
-            lambda name: "CLOCK" if name in parts.get("skewed", ()) else "",
+            find_clock_problem,
         )
 
     async def connect(self, _: Any, endpoint: Any) -> None:
