@@ -79,7 +79,11 @@ class Helper:
         self, pinned: Pinned = PINNED, surroundings: Surroundings | None = None, machine: FakeMachine | None = None
     ) -> None:
         self.machine = machine = machine or FakeMachine()
-        self.kernel, self.device, self.link, self.hosts = machine.kernel, machine.device, machine.link, machine.hosts
+        self.kernel = machine.kernel
+        self.device = machine.device
+        self.link = machine.link
+        self.hosts = machine.hosts
+
         self.link.around = surroundings or Surroundings()
         self.now = 0.0
         self.start(pinned)
@@ -130,8 +134,8 @@ class Helper:
 
     def drop(self, *peers: Peer, is_forgotten: bool = False) -> None:
         """Drop the peers, and write the names."""
-        for one in peers:
-            self.send(Op.DROP_PEER, one.public_key, is_forgotten)
+        for dropped in peers:
+            self.send(Op.DROP_PEER, dropped.public_key, is_forgotten)
         self.send(Op.WRITE_HOSTS)
 
     def revoke(self, key: bytes) -> None:
@@ -144,7 +148,7 @@ class Helper:
     def configured(self, *peers: Peer) -> Self:
         """Set the address and the peers, which must be accepted, write the names, and clear the record of steps."""
         self.addressed()
-        assert [self.set(one) for one in peers] == [PeerVerdict.ACCEPTED] * len(peers)
+        assert [self.set(wanted) for wanted in peers] == [PeerVerdict.ACCEPTED] * len(peers)
         self.send(Op.WRITE_HOSTS)
         self.kernel.forget()
         return self
@@ -159,9 +163,15 @@ class Helper:
     def has(self, *peers: Peer) -> bool:
         """Return whether the device and the routes have exactly what `peers` need. WireGuard may have learned any
         endpoint for a peer behind NAT."""
-        found = self.device.peers
+        endpoints = {}
+        for wanted in peers:
+            if wanted.endpoint == LEARNED:
+                endpoints[wanted.public_key] = self.device.peers.get(wanted.public_key)
+            else:
+                endpoints[wanted.public_key] = wanted.endpoint
+
         return (
-            found == {p.public_key: found.get(p.public_key) if p.endpoint == LEARNED else p.endpoint for p in peers}
+            self.device.peers == endpoints
             and self.device.allowed == {p.overlay_addr: p.public_key for p in peers}
             and self.link.routes == {p.overlay_addr for p in peers}
         )

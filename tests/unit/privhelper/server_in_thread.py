@@ -157,8 +157,10 @@ class Serving:
         self._restore = [(number, signal.getsignal(number)) for number in SIGNALS]
         self.helper = helper or Helper()
         self.changes = FakeChanges()
-        self.helper.link.notifications, self.helper.link.count_changes = self.changes, self.changes.count
+        self.helper.link.notifications = self.changes
+        self.helper.link.count_changes = self.changes.count
         self._open: list[Any] = [self.changes]
+
         notify = ServiceManager(manager.environment if manager is not None else {})
         if notify._socket is not None:
             self._open.append(notify._socket)
@@ -167,9 +169,10 @@ class Serving:
             self.helper.mesh.device = mock.Mock(UserspaceDevice, wraps=self.helper.device, socket=connection)
         lifetime = Lifetime(time.monotonic(), linger, has_successor)
         self.server = Server(self.helper.mesh, lifetime, notify, catch_signals(), Log())
+
         if linger is None:
-            self.server.agent, theirs = self._pair(socket.SOCK_SEQPACKET)
-            self.agent = Agent(theirs)
+            self.server.agent, agent_end = self._pair(socket.SOCK_SEQPACKET)
+            self.agent = Agent(agent_end)
         else:
             self.server.listener = listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             self.server.agent_uid = os.getuid() if agent_uid is None else agent_uid
@@ -177,6 +180,7 @@ class Serving:
             listener.listen(4)
             self.address = listener.getsockname()
             self._open.append(listener)
+
         self.status: int | None = None
         self.violation: str | None = None
         self.failure: BaseException | None = None

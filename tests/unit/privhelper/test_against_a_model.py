@@ -294,9 +294,11 @@ class Promises(RuleBasedStateMachine):
         self._note_use()
 
     def _note_use(self) -> None:
-        own = self.helper.mesh.address
+        own_address = self.helper.mesh.address
         self.last_live |= dict.fromkeys(map(line, self.peers), self.helper.now)
-        in_use = [peer.overlay_addr for peer in self.peers] + [own] * (own is not None)
+        in_use = [peer.overlay_addr for peer in self.peers]
+        if own_address is not None:
+            in_use.append(own_address)
         self.blocked |= dict.fromkeys(in_use, self.helper.now)
 
     def _get_hold_s(self, claim: Claim) -> float:

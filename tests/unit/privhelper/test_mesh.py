@@ -55,9 +55,14 @@ REQUESTS = {
 @pytest.mark.guards("T-02")
 @pytest.mark.parametrize("op", Op)
 def test_only_a_peer_before_the_address_and_a_request_after_bye_are_out_of_order(op: Op) -> None:
-    new, ended = Helper(OWNED), Helper(OWNED).configured(signed(A))
+    new = Helper(OWNED)
+    ended = Helper(OWNED).configured(signed(A))
     ended.send(Op.BYE)
-    for helper in (ended, new) if op is Op.SET_PEER else (ended,):
+
+    refusing_helpers = [ended]
+    if op is Op.SET_PEER:
+        refusing_helpers.append(new)
+    for helper in refusing_helpers:
         helper.kernel.forget()
         with pytest.raises(Violation):
             helper.send(op, *REQUESTS[op])
@@ -307,6 +312,7 @@ def test_a_peer_of_the_former_owner_is_removed_whatever_the_agent_does(agent: st
     if agent == "sets it again":
         assert helper.set(signed(A)) is PeerVerdict.NOT_SIGNED
         assert helper.has()
+
     for _ in range(11):
         if A.public_key in helper.device.peers:
             helper.device.peers[A.public_key] = A.overlay_addr
@@ -318,7 +324,9 @@ def test_a_peer_of_the_former_owner_is_removed_whatever_the_agent_does(agent: st
                 helper.drop(A)
             helper.kernel.recover()
         helper.wait(30.0)
-    assert helper.has(*[B] * (agent == "busy"))
+
+    expected_peers = [B] if agent == "busy" else []
+    assert helper.has(*expected_peers)
 
 
 def test_getting_the_helper_killed_does_not_prolong_the_stay_of_an_inherited_peer() -> None:
@@ -415,7 +423,13 @@ def test_a_route_that_a_failure_has_left_behind_is_removed_by_the_next_check(
             with pytest.raises(OSError, match="stuck"):
                 helper.check()
     helper.check()
-    assert helper.has(*[A] * (not is_dropped), *[B] * (not is_refused), C)
+
+    expected_peers = [A, B, C]
+    if is_dropped:
+        expected_peers.remove(A)
+    if is_refused:
+        expected_peers.remove(B)
+    assert helper.has(*expected_peers)
 
 
 def test_a_check_reports_a_tunnel_that_it_could_not_remove() -> None:

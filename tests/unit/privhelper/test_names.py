@@ -113,7 +113,7 @@ def test_the_own_name_is_left_to_the_operator_without_a_suffix_or_if_they_have_a
 def test_the_own_name_is_judged_like_a_peers(name: str, is_listed: bool) -> None:
     helper = Helper(replace(PINNED, node_name=name, hosts_suffix="mesh"))
     helper.hosts.taken = frozenset(["taken.mesh"])
-    assert [line for _, line in helper.configured().hosts.lines] == [name] * is_listed
+    assert [line for _, line in helper.configured().hosts.lines] == ([name] if is_listed else [])
 
 
 def test_the_own_name_has_no_line_until_the_node_has_an_address() -> None:

@@ -55,9 +55,12 @@ class Setting:
         helper.restarted().addressed()
         for revoked in self.revoked:
             helper.revoke(revoked)
-        helper.link.around, helper.link.refused = self.surroundings, dict(self.refused_endpoints)
+        helper.link.around = self.surroundings
+        helper.link.refused = dict(self.refused_endpoints)
+
         verdict = helper.set(wanted)
-        assert helper.has(*[wanted] * (verdict is PeerVerdict.ACCEPTED))
+        expected_peers = [wanted] if verdict is PeerVerdict.ACCEPTED else []
+        assert helper.has(*expected_peers)
         return verdict
 
 
