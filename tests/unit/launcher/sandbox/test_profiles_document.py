@@ -18,9 +18,11 @@ FOREIGN_PROGRAMS = ("log process", "wireguard-go")
 def read_answers(column: int) -> set[tuple[str, calls.Condition, str]]:
     """Return the answers for one process, from its column of the table. Each condition has one value for each
     argument."""
-    return {
-        (call, when, line.answers[column]) for line in lines() for call in line.calls for when in expand(line.condition)
-    }
+    answers = set()
+    for line in lines():
+        for call in line.calls:
+            answers |= {(call, when, line.answers[column]) for when in expand(line.condition)}
+    return answers
 
 
 def expand(when: calls.Condition) -> list[calls.Condition]:
