@@ -93,7 +93,11 @@ def with_net(ip: bytes, mask: bytes) -> bytes:
 def encode_length(data: bytes) -> bytes:
     """Return the length of `data` as gob writes it."""
     size = len(data)
-    return bytes([size]) if size < 128 else b"\xff" + bytes([size]) if size < 256 else b"\xfe" + size.to_bytes(2)
+    if size < 128:
+        return bytes([size])
+    if size < 256:
+        return b"\xff" + bytes([size])
+    return b"\xfe" + size.to_bytes(2)
 
 
 def with_extension(extension: bytes) -> bytes:

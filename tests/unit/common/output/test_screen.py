@@ -37,7 +37,8 @@ def test_every_fault_wraps_between_words_and_keeps_its_commands_whole(width: int
 @pytest.mark.parametrize("variables", ["TERM=xterm", "TERM=xterm NO_COLOR=1", "TERM=dumb"])
 def test_a_warning_looks_the_same_in_both_programs(module: str, variables: str) -> None:
     screen = draw(f"from {module} import warn; warn({'some words ' * 9 + 'so run: ' + COMMAND!r})", variables)
-    assert re.findall("\x1b.*m(?= )", screen) == ["\x1b[33mwarning:\x1b[0m"] * (variables == "TERM=xterm")
+    coloured_words = ["\x1b[33mwarning:\x1b[0m"] if variables == "TERM=xterm" else []
+    assert re.findall("\x1b.*m(?= )", screen) == coloured_words
     assert screen.splitlines()[2:] == [f"  {COMMAND}"]
 
 

@@ -94,11 +94,32 @@ def test_a_full_table_stays_until_it_is_cleared():
     assert decompress(stream, 10000) == data + last_entry * 2 + b"A"
 
 
+def make_distinct_pairs() -> bytes:
+    """Return bytes in which no pair of neighbours occurs twice."""
+    data = bytearray()
+    for first in range(64):
+        data.append(first)
+        for second in range(first + 1, 64):
+            data.extend((first, second))
+    return bytes(data)
+
+
+def get_code_width(position: int) -> int:
+    """Return the number of bits of the code at this position after a clear code."""
+    if position < 255:
+        return 9
+    if position < 767:
+        return 10
+    if position < 1791:
+        return 11
+    return 12
+
+
 def test_a_table_that_fills_with_the_last_code_is_cleared_before_the_end():
     """3838 codes fill the table. Then the end code has 9 bits again."""
-    distinct = bytes(code for a in range(64) for b in range(a, 64) for code in ((a, b) if a != b else (a,)))[:3838]
+    distinct = make_distinct_pairs()[:3838]
     assert len({distinct[at : at + 2] for at in range(3837)}) == 3837  # no pair twice, so each byte is a code
-    codes = [(byte, 9 if at < 255 else 10 if at < 767 else 11 if at < 1791 else 12) for at, byte in enumerate(distinct)]
+    codes = [(byte, get_code_width(at)) for at, byte in enumerate(distinct)]
     assert compress(distinct) == pack_codes((CLEAR, 9), *codes, (CLEAR, 12), (END, 9))
     assert compress(distinct[:-1]) == pack_codes((CLEAR, 9), *codes[:-1], (END, 12))
 

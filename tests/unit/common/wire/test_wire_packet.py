@@ -61,7 +61,7 @@ def test_encrypted_messages_are_decrypted_in_their_order(sent, nonce):
     """A single message is sent alone, and several are sent as a compound."""
     parts = [encode(message) for message in sent]
     datagram = encrypt_packet(parts, KEYRING, nonce)
-    layers = ("encrypt", *["compound"] * (len(sent) > 1))
+    layers = ("encrypt", "compound") if len(sent) > 1 else ("encrypt",)
     assert decrypt_packet(datagram, KEYRING) == DecryptedPacket(layers, tuple(sent), ())
 
 
@@ -75,10 +75,15 @@ def layered(draw: st.DrawFn, depth: int = 3) -> tuple[bytes, list[object]]:
     if kind == "message":
         message = draw(messages)
         return encode(message), [message]
-    inside = draw(st.lists(layered(depth - 1), min_size=1, max_size=1 if kind == "compress" else 4))
-    parts = [part for part, _ in inside]
+
+    max_parts = 1 if kind == "compress" else 4
+    parts = []
+    inner_messages = []
+    for part, part_messages in draw(st.lists(layered(depth - 1), min_size=1, max_size=max_parts)):
+        parts.append(part)
+        inner_messages += part_messages
     plain = compress_message(parts[0]) if kind == "compress" else compound(*parts)
-    return plain, [message for _, found in inside for message in found]
+    return plain, inner_messages
 
 
 @given(layered(), st.booleans())

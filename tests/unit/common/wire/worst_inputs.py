@@ -62,21 +62,29 @@ def compressed(codes: bytes) -> bytes:
 
 def codes(numbers: Iterable[int], size: int) -> bytes:
     """Return `size` bytes of LZW codes. They begin with `numbers`, and end with the end code."""
-    value, at, width, newest = 0, 0, 9, 257
     out = bytearray()
+    value = 0  # the bits that are not yet in `out`
+    at = 0  # how many they are
+    width = 9
+    newest = 257
+
     for number in numbers:
         value |= number << at
         at += width
         newest += 1
         if number == 256:
-            width, newest = 9, 257
+            width = 9
+            newest = 257
         elif newest == 1 << width and width < 12:
             width += 1
+
         while at >= 8:
             out.append(value & 0xFF)
-            value, at = value >> 8, at - 8
+            value >>= 8
+            at -= 8
         if len(out) >= size - 4:
             break
+
     value |= 257 << at
     return bytes(out) + value.to_bytes(4, "little")
 
