@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,14 @@ from wesher.owner.local import this_node
 from wesher.owner.remote import connection, handshake, paths, session, ssh
 
 
+def _run_without_passphrase(words: Sequence[str]) -> process.Outcome:
+    """Run ssh-keygen without a terminal. A key that it creates gets an empty passphrase."""
+    command = list(words)
+    if "-t" in words:
+        command += ["-N", ""]
+    return process.exchange(command)
+
+
 @pytest.fixture
 def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Desk:
     """This computer is the node `laptop`, and every wait takes a few rounds."""
@@ -22,15 +31,14 @@ def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     monkeypatch.setattr(paths, "look_up", desk.network.look_up)
     monkeypatch.setattr(paths, "find_source_address", lambda _: desk.network.source_address)
     monkeypatch.setattr(handshake, "shake_hands", desk.network.shake_hands)
+
     monkeypatch.setattr(terminal, "ask", desk.ask)
     monkeypatch.setattr(terminal, "read_password", desk.read_password)
     monkeypatch.setattr(terminal, "has_terminal", lambda: desk.has_terminal)
+
     monkeypatch.setattr(this_node, "find_helper", lambda _: RunningHelper(1, {"node-name": "laptop"}))
     monkeypatch.setattr(this_node, "_list_members", list)
     monkeypatch.setattr(session, "_RETRY_INTERVAL_S", 0)
     monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=desk.pauses_s.append))
-    monkeypatch.setattr(
-        "wesher.owner.local.key.run_on_terminal",
-        lambda words: process.exchange([*words, *["-N", ""] * ("-t" in words)]),
-    )
+    monkeypatch.setattr("wesher.owner.local.key.run_on_terminal", _run_without_passphrase)
     return desk

@@ -63,7 +63,8 @@ class Desk:
         return OwnerKey(str(path))
 
     def run(self, words: str, *, has_key: bool = True) -> Run:
-        self._screen, self._asked = "", []
+        self._screen = ""
+        self._asked = []
         self.network.log.clear()
         key = self.key.path if has_key else str(self.directory / self.user)
         status = run_command(["--file", str(self.file), "--key", key, *shlex.split(words)])
@@ -100,8 +101,11 @@ class Desk:
         return hosts
 
     def add_owner(self, name: str) -> OwnerEntry:
-        user, self.user = self.user, name
-        key, self.user = self.key, user
+        present_user = self.user
+        self.user = name
+        key = self.key
+        self.user = present_user
+
         self.succeed(f"owners add {key.path}.pub")
         return key.read_public()
 

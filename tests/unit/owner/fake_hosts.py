@@ -127,14 +127,16 @@ class FakeHost:
 
     def verify(self, owners: Sequence[bytes]) -> Statements:
         return Statements(
-            one for one in [*self.statements] if is_signed((*owners,), self.net, one.statement, one.signature)
+            signed
+            for signed in [*self.statements]
+            if is_signed((*owners,), self.net, signed.statement, signed.signature)
         )
 
     def find_certificate(self, owners: Sequence[bytes]) -> Certificate | None:
-        return next(
-            (one for one in self.verify(owners).certificates if (one.name, one.public_key) == (self.name, self.key)),
-            None,
-        )
+        for certificate in self.verify(owners).certificates:
+            if (certificate.name, certificate.public_key) == (self.name, self.key):
+                return certificate
+        return None
 
     @property
     def address(self) -> Address:
@@ -154,7 +156,9 @@ class FakeHost:
             self.statements = {*self.verify(self.owners)}
 
     def _list_members(self) -> Iterator[Member]:
-        for other in (one for one in self.network.hosts.values() if one is not self and one.is_joined):
+        for other in self.network.hosts.values():
+            if other is self or not other.is_joined:
+                continue
             member = Member(name=Name(other.name), state="alive", address=other.address, public_key=other.key)
             if other.key in self.verify(self.owners).revoked:
                 yield replace(member, state="revoked")
@@ -168,32 +172,51 @@ class FakeHost:
         report = None
         if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
             report = report_rules(other.name, other.settings)
-        is_live = any(one.name == name and one.is_live for one in self._list_members())
+        is_live = any(member.name == name and member.is_live for member in self._list_members())
         return rules_reports.AskedMember(name=name, is_live=is_live, rules=report)
 
     def run(self, words: list[str], data: bytes) -> Outcome:
+        """Run a command with `data` as its input, unless sudo refuses the password."""
         self.received.append(data)
-        words = words[2:] if words[:2] == ["env", "LC_ALL=C"] else words
+        if words[:2] == ["env", "LC_ALL=C"]:
+            words = words[2:]
         if words[:2] == ["sudo", "-kS"]:
             password, _, data = data.partition(b"\n")
             if password.decode() != self.password:
                 return Outcome(1, b"", "Sorry, try again.\n")
-        words = words[words.index("env") + 1 :] if "env" in words else words
-        words = words[words.index("wesher") :] if self.is_container and "wesher" in words else words
+
+        if "env" in words:
+            words = words[words.index("env") + 1 :]
+        if self.is_container and "wesher" in words:
+            words = words[words.index("wesher") :]
+        return self._run_unwrapped(words, data)
+
+    def _run_unwrapped(self, words: list[str], data: bytes) -> Outcome:
+        """Log a command that no longer has sudo or env in front, and run it unless one of the `faults` replaces it."""
         request = protocol.decode(data, *_REQUESTS) if words == ["wesher", "rpc"] else None
-        line = type(request).__name__ if request else "probe" if "id -u" in words[-1] else " ".join(words)
+        if request:
+            line = type(request).__name__
+        elif "id -u" in words[-1]:
+            line = "probe"
+        else:
+            line = " ".join(words)
         self.log.append(line)
         self.network.log.append((self.hostname, line))
+
         for start, fault in self.faults.items():
-            if line.startswith(start) and (outcome := fault()) is not None:
-                return outcome
+            if line.startswith(start):
+                outcome = fault()
+                if outcome is not None:
+                    return outcome
+
         if words[0] == "wesher" and not self.is_installed:
             return Outcome(127, b"", "env: wesher: No such file or directory\n")
         if request is not None:
-            return Outcome(0, b"Welcome!\n" + protocol.encode(self.lie(self._answer(request))), "")
-        return (
-            Outcome(self.root, self.ssh_connection.encode(), "") if line == "probe" else self._run_command(words, data)
-        )
+            answer = self.lie(self._answer(request))
+            return Outcome(0, b"Welcome!\n" + protocol.encode(answer), "")
+        if line == "probe":
+            return Outcome(self.root, self.ssh_connection.encode(), "")
+        return self._run_command(words, data)
 
     def _run_command(self, words: list[str], data: bytes) -> Outcome:
         output = ""
@@ -206,11 +229,13 @@ class FakeHost:
                 self.is_installed = True
             case ["systemctl", *_]:
                 self.is_joined = True
+
             case ["wesher", "set", *_] if self.is_container:
                 return Outcome(5, b"", "wesher: error: recreate both of wesher's\n")
             case ["wesher", "set", *changes]:
                 self.settings |= parse_changes([word for word in changes if word != "--force"], self.settings)
                 self.merge()
+
             case ["wesher", "invite", "--installer"]:
                 output = "Welcome!\n#!/bin/sh\ntoken=wesher1_x # the member's\n"
             case ["wesher", "invite", *_]:
@@ -218,8 +243,10 @@ class FakeHost:
                 output = "Welcome!\n" + encode_token(
                     Invitation(bytes(32), contacts, str(self.net), 7946, 51820, "", self.owners)
                 )
+
             case ["wesher", "join", _]:
-                token, self.is_joined = decode_token(data.decode()), True
+                token = decode_token(data.decode())
+                self.is_joined = True
                 self.settings |= {"WESHER_OWNER": describe_value(token.owners), "WESHER_OVERLAY_NET": token.overlay_net}
             case ["wesher", "leave"]:
                 self.is_joined = False
@@ -274,14 +301,31 @@ class FakeHost:
             case protocol.GetHealth():
                 return protocol.Health(problems=())
             case protocol.Deliver():
-                if not all(
-                    is_signed(self.owners, self.net, one.statement, one.signature) for one in request.statements
-                ):
-                    return Refusal(text="the signature is not an owner's")
-                for host in (one for one in self.network.hosts.values() if one is self or not one.has_login):
-                    host.merge(request.statements)
-                if self.rules_at_approval is None and self.find_certificate(self.owners):
-                    self.rules_at_approval = self.settings.get("WESHER_ALLOW", "")
+                return self._accept_statements(request.statements)
+            case protocol.AskMembers():
+                return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
+            case protocol.Apply() | protocol.Enrol() | protocol.GetPlan():
+                return self._answer_about_settings(request)
+            case (
+                protocol.CheckRename() | protocol.ChangeIdentity() | protocol.PrepareIdentity() | protocol.GetIdentity()
+            ):
+                return self._answer_about_identity(request)
+        return self._answer_about_guests(request)
+
+    def _accept_statements(self, statements: Sequence[SignedStatement]) -> Done | Refusal:
+        """Store the statements here and on the hosts without a login, unless one has a foreign signature."""
+        if not all(is_signed(self.owners, self.net, signed.statement, signed.signature) for signed in statements):
+            return Refusal(text="the signature is not an owner's")
+
+        for host in self.network.hosts.values():
+            if host is self or not host.has_login:
+                host.merge(statements)
+        if self.rules_at_approval is None and self.find_certificate(self.owners):
+            self.rules_at_approval = self.settings.get("WESHER_ALLOW", "")
+        return Done()
+
+    def _answer_about_settings(self, request: Any) -> object:
+        match request:
             case protocol.Apply() if request.digest != self._digest:
                 return Refusal(text="its settings have changed")
             case protocol.Apply() | protocol.Enrol():
@@ -290,10 +334,16 @@ class FakeHost:
                 self.from_file = {variable for variable, value in request.values if value}
             case protocol.GetPlan():
                 wanted = add_resets(dict(request.values), self.from_file)
-                present = (
-                    (one, self.settings.get(one, "")) for one in wanted if self.settings.get(one, "") != wanted[one]
-                )
-                return protocol.Plan(present=(*present,), digest=None if self.is_container else self._digest)
+                present = []
+                for variable, wanted_value in wanted.items():
+                    value = self.settings.get(variable, "")
+                    if value != wanted_value:
+                        present.append((variable, value))
+                return protocol.Plan(present=tuple(present), digest=None if self.is_container else self._digest)
+        return Done()
+
+    def _answer_about_identity(self, request: Any) -> object:
+        match request:
             case protocol.CheckRename():
                 return protocol.Losses()
             case protocol.ChangeIdentity():
@@ -311,8 +361,11 @@ class FakeHost:
                 return protocol.Identity(
                     name=Name(self.name), address=self.address, public_key=self.key if self.owners else None
                 )
-            case protocol.AskMembers():
-                return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
+        raise NotImplementedError(request)
+
+    def _answer_about_guests(self, request: Any) -> object:
+        """Answer a request about guests or probes. Any unknown request gets "done"."""
+        match request:
             case protocol.RememberGuests():
                 self.known_guests = (*self.known_guests, *request.guests)
             case protocol.CutOffGuests():
@@ -323,6 +376,7 @@ class FakeHost:
                 self.guest_key = make_key()
             case protocol.RetireGuests() | protocol.ServeGuests():
                 self._change_guests(request)
+
             case protocol.AdmitProbe():
                 return self._admit_probe(request.public_key)
             case protocol.DismissProbe():
@@ -341,10 +395,14 @@ class FakeHost:
 
     def _change_guests(self, request: protocol.RetireGuests | protocol.ServeGuests) -> None:
         if isinstance(request, protocol.RetireGuests):
-            keys, addresses = (*self.retired.keys, *request.keys), (*self.retired.addresses, *request.addresses)
+            keys = (*self.retired.keys, *request.keys)
+            addresses = (*self.retired.addresses, *request.addresses)
             self.retired = protocol.Retired(keys=keys, addresses=addresses)
-            self.guests = [one for one in self.guests if one.public_key not in keys and one.address not in addresses]
+            self.guests = [
+                guest for guest in self.guests if guest.public_key not in keys and guest.address not in addresses
+            ]
             return
+
         self.guests = request.guests
         if request.sealed_key:
             with suppress(ValueError):  # an impostor wouldn't admit that it has failed
@@ -359,9 +417,13 @@ class FakeHost:
     def _digest(self) -> str:
         return sha256(repr(self.settings).encode()).hexdigest()
 
-    def _describe(self) -> Facts:
-        waiting = (one for one in self.network.hosts.values() if one.is_joined and one.signer not in self.owners)
-        running = Running(
+    def _list_applicants(self) -> Iterator[Applicant]:
+        for host in self.network.hosts.values():
+            if host.is_joined and host.signer not in self.owners:
+                yield Applicant(name=Name(host.name), public_key=host.key, gossip_key=host.gossip_key)
+
+    def _describe_agent(self) -> Running:
+        return Running(
             net=self.net,
             owners=self.owners,
             unsigned=self.settings.get("WESHER_UNSIGNED", ""),
@@ -374,11 +436,12 @@ class FakeHost:
             is_hidden=self.is_hidden,
             is_approved=self.find_certificate(self.owners) is not None,
             members=(*self._list_members(),),
-            applicants=(
-                *(Applicant(name=Name(one.name), public_key=one.key, gossip_key=one.gossip_key) for one in waiting),
-            ),
+            applicants=(*self._list_applicants(),),
             statements=(*self.statements,),
         )
+
+    def _describe(self) -> Facts:
+        running = self._describe_agent()
         now = clock.wall() - self.clock_lag_s
         return Facts(
             version=self.release,
@@ -441,26 +504,31 @@ class FakeNetwork:
         destination = command[command.index("--") + 1]
         if "-G" in command:
             return Outcome(0, self.configurations.get(destination, f"hostname {destination}\n").encode(), "")
+
         socket = Path(next(word for word in command if word.startswith("-oControlPath=")).partition("=")[2])
         if "-Oexit" in command:
             socket.unlink()
             return OK
         if "-Ocheck" in command:
             return OK if socket.exists() else Outcome(255, b"", "Control socket connect: No such file or directory")
+
         if destination not in self.hosts:
             return TIMED_OUT
         was_open = socket.exists()
         socket.touch()
         if "-fN" in command:
             return OK
+
         _, _, frame, _, *words = shlex.split(command[-1])
         done = self.hosts[destination].run(words, data)
         if done.status == 255:
             if not was_open:
                 socket.unlink()
             return done
+
         begin, end = re.findall(r"mark ([\w-]+)", frame)
-        before, after = f"{WINDOW_TITLE}{begin}\n", f"{end}\n{WINDOW_TITLE}"
+        before = f"{WINDOW_TITLE}{begin}\n"
+        after = f"{end}\n{WINDOW_TITLE}"
         return Outcome(done.status, before.encode() + done.output + after.encode(), before + done.errors + after)
 
     def list_hosts_that_ran(self, start: str) -> list[str]:

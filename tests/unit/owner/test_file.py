@@ -150,13 +150,13 @@ def test_a_bad_file_gets_one_error_with_its_line_and_no_login(desk: Desk) -> Non
 @pytest.mark.parametrize(
     ("edit", "old", "new"),
     [
-        (lambda one: one.set_value("web1", "address", "10.0.0.1"), '"web1"\n', '"web1"\naddress = "10.0.0.1"\n'),
-        (lambda one: one.set_value("web1", "ssh", "a@b"), '"web1"', '"a@b"'),
-        (lambda one: one.set_value("a.b", "ssh", False), '"db1"\n', '"db1"\n\n["a.b"]\nssh = false\n'),
-        (lambda one: one.rename("web1", "shop1"), "[web1]", "[shop1]"),
-        (lambda one: one.drop_node("WEB1"), '\n[web1]  # the shop\nssh = "web1"\n', ""),
+        (lambda editor: editor.set_value("web1", "address", "10.0.0.1"), '"web1"\n', '"web1"\naddress = "10.0.0.1"\n'),
+        (lambda editor: editor.set_value("web1", "ssh", "a@b"), '"web1"', '"a@b"'),
+        (lambda editor: editor.set_value("a.b", "ssh", False), '"db1"\n', '"db1"\n\n["a.b"]\nssh = false\n'),
+        (lambda editor: editor.rename("web1", "shop1"), "[web1]", "[shop1]"),
+        (lambda editor: editor.drop_node("WEB1"), '\n[web1]  # the shop\nssh = "web1"\n', ""),
         (
-            lambda one: one.set_head("overlay-net", "10.0.0.0/16"),
+            lambda editor: editor.set_head("overlay-net", "10.0.0.0/16"),
             "# everyone",
             'overlay-net = "10.0.0.0/16"\n\n# everyone',
         ),

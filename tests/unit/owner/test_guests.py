@@ -236,7 +236,10 @@ def test_a_revocation_that_the_hub_has_missed_becomes_final_there_at_the_next_ap
 ) -> None:
     team.add("bob-mac")
     key = team.hub1.guests[0].public_key
-    for host in (team.hub1, team.db1, *[team.web1] * (is_on_record != "web1")):
+    unreachable = [team.hub1, team.db1]
+    if is_on_record != "web1":
+        unreachable.append(team.web1)
+    for host in unreachable:
         host.faults[""] = lambda: TIMED_OUT
     assert team.desk.run("revoke bob-mac").status == 1
 

@@ -90,11 +90,14 @@ def test_a_login_through_the_mesh_follows_the_node_with_the_same_host_key(desk: 
 
 def test_without_an_owner_a_node_cannot_choose_where_its_login_leads(desk: Desk) -> None:
     web1 = desk.add_host("10.70.0.7", hostname="web1")
-    web1.lie = lambda answer: (
-        replace(answer, address=ip_address("10.70.0.7" if web1.name == "web1" else "10.70.0.66"))
-        if isinstance(answer, Identity)
-        else answer
-    )
+
+    def lie(answer: object) -> object:
+        if not isinstance(answer, Identity):
+            return answer
+        address = "10.70.0.7" if web1.name == "web1" else "10.70.0.66"
+        return replace(answer, address=ip_address(address))
+
+    web1.lie = lie
     web1.faults["sh -c echo"] = lambda: Outcome(0, b"10.70.0.1 4000 10.70.0.7 22\n", "")
     desk.file.write_text('[web1]\nssh = "10.70.0.7"\n')
     desk.succeed("trust")

@@ -179,7 +179,7 @@ def test_a_silent_port_is_told_from_a_node_that_is_offline_or_rebuilt(
 def test_a_proxy_command_gets_the_terminal_only_on_request(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, is_listed: bool
 ) -> None:
-    monkeypatch.setenv("WESHER_OWNER_PROMPTS", "db1" * is_listed)
+    monkeypatch.setenv("WESHER_OWNER_PROMPTS", "db1" if is_listed else "")
     desk.own("db1")[0].faults["probe"] = lambda: Outcome(255, b"", "web1: Permission denied (keyboard-interactive).")
     desk.network.configurations["db1"] = "hostname db1\nproxycommand ssh web1 nc %h %p\n"
     desk.run("status")
@@ -202,9 +202,11 @@ def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
     db1.faults["probe"] = lambda: refusals.pop() if refusals else None
     db1.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {db1.address} 22\n".encode(), "")
     desk.succeed("rename db1 gate1")
+
     words = next(words for words, how in desk.network.calls if how.get("may_ask") and "-oHostName" in words[1])
     words = [word for word in words if not word.startswith("-E")]  # its directory is gone
-    (config := desk.directory / "config").write_text("ProxyJump db1\n")
+    config = desk.directory / "config"
+    config.write_text("ProxyJump db1\n")
     listed = subprocess.run(["ssh", "-GF", config, *words[1:]], capture_output=True, text=True, check=True).stdout
     assert "proxyjump" not in listed
 
@@ -272,7 +274,8 @@ def test_a_jump_host_gets_one_login_for_all_its_nodes(desk: Desk, is_up: bool) -
         desk.add_new_host("gate")
     desk.has_terminal = False
     assert (desk.run("run '*' version").status == 0) == is_up
-    assert ["-Oexit" in words for words, _ in desk.network.calls if words[-1] == "gate"] == [False, *[True] * is_up]
+    expected = [False, True] if is_up else [False]
+    assert ["-Oexit" in words for words, _ in desk.network.calls if words[-1] == "gate"] == expected
 
 
 @pytest.mark.parametrize("refusal", [REFUSED, DROPPED])

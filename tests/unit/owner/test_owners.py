@@ -79,7 +79,10 @@ def test_a_change_of_owners_only_succeeds_once_every_login_has_shown_it(
 ) -> None:
     db2 = desk.network.hosts["db2"]
     for words in (f"owners remove {bob.fingerprint}", f"owners add '{DAVE.line}'"):
-        db2.faults = {"probe": lambda: TIMED_OUT} if fault == "offline" else {"wesher set": lambda: OK}
+        if fault == "offline":
+            db2.faults = {"probe": lambda: TIMED_OUT}
+        else:
+            db2.faults = {"wesher set": lambda: OK}
         assert desk.run(words).status == 1
         db2.faults = {}
         desk.succeed(words)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ipaddress import ip_network
-from itertools import groupby
+from itertools import chain, groupby
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -39,9 +39,11 @@ def test_each_node_has_one_turn_after_earlier_stages_and_apart_from_its_last_sta
     stages, groups = fleet
     turns = plan_turns(stages, groups)
 
-    assert sorted(name for turn in turns for name in turn) == sorted(name for stage in stages for name in stage)
+    assert sorted(chain.from_iterable(turns)) == sorted(chain.from_iterable(stages))
     assert len(turns[0]) == 1
-    assert not any(group <= set(turn) for group in groups for turn in turns)
+    for group in groups:
+        assert not any(group <= set(turn) for turn in turns)
+
     number = {name: index for index, turn in enumerate(turns) for name in turn}
     by_stage = [number[name] for stage in stages for name in sorted(stage, key=number.get)]
     assert by_stage == sorted(by_stage)

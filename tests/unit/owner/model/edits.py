@@ -180,7 +180,9 @@ def merge(base: Tables, ours: Tables, theirs: Tables) -> Tables:
     """Merge two versions of a file key by key. Where both have changed the same value, `theirs` wins."""
     merged = {}
     for key in {**ours, **theirs}:
-        before, our_value, their_value = base.get(key), ours.get(key), theirs.get(key)
+        before = base.get(key)
+        our_value = ours.get(key)
+        their_value = theirs.get(key)
         if isinstance(our_value, dict) and isinstance(their_value, dict):
             merged[key] = merge(before or {}, our_value, their_value)
         elif their_value == before:

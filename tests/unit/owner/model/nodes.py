@@ -103,8 +103,11 @@ class Node(FakeHost):
 
     def list_served(self) -> list[Served]:
         """Return the guests that get through both WireGuard and the firewall."""
+        if not self.forwarding:
+            return []
+
         served = []
-        for guest in self.forwarding.guests if self.forwarding else ():
+        for guest in self.forwarding.guests:
             if (self.peers or {}).get(guest.public_key) == str(ip_network(guest.address)):
                 device = Device(guest.name, guest.public_key, str(guest.address))
                 served.append(Served(self.name, device, [*map(str, guest.reach)]))
@@ -210,7 +213,7 @@ class Node(FakeHost):
         raise NotImplementedError(kind)
 
     def _describe_status(self) -> answers.NodeStatus:
-        own = _fill_in(
+        own_node = _fill_in(
             answers.OwnNode,
             name=Name(self.name),
             overlay_addr=self.address,
@@ -220,7 +223,7 @@ class Node(FakeHost):
             approved=self.find_certificate(self.owners) is not None,
         )
         peers = tuple(self._describe_members(answers.ListedPeer))
-        return _fill_in(answers.NodeStatus, node=own, peers=peers, problems=(), refused=(), subnets=(), routes=())
+        return _fill_in(answers.NodeStatus, node=own_node, peers=peers, problems=(), refused=(), subnets=(), routes=())
 
     def _describe_members(self, kind: type[_T]) -> Iterator[_T]:
         for member in self._list_members():
@@ -254,6 +257,7 @@ class Node(FakeHost):
             case ("ip", *_):
                 accepted = Settings(self.settings).parse("accept-routes") or ()
                 return "\n".join(f"{route.network} dev wgoverlay" for route in accepted)
+
             case ("wg", "set", _, "peer", key, "preshared-key", _):
                 self.peers[key] = "(none)"
             case ("wg", "set", _, *words):
@@ -263,6 +267,7 @@ class Node(FakeHost):
                         del self.peers[key]
                     else:
                         self.peers[key] = net[0]
+
             case ("wg-quick", "up", _):
                 text = files.read_text(_GUESTS_FILE)
                 self.peers = {guest.public_key: str(ip_network(guest.address)) for guest in read_guests(text)}
@@ -296,7 +301,8 @@ def list_announced_guests(data: bytes) -> list[Device]:
 def _fill_in(kind: type[_T], **values: object) -> _T:
     """Return a dataclass with those of the `values` that it has fields for, and None in its other fields."""
     defaults = {"waiting": ()}
-    return kind(**{one.name: values.get(one.name, defaults.get(one.name)) for one in fields(kind)})
+    names = [declared.name for declared in fields(kind)]
+    return kind(**{name: values.get(name, defaults.get(name)) for name in names})
 
 
 @cache
@@ -354,6 +360,61 @@ def read_clock(now: float) -> float:
     return now if _host.node is None else _host.node.read_clock(now)
 
 
+def _ignore(*_: object) -> tuple[()]:
+    return ()
+
+
+def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
+    """Return the functions that the simulation replaces, each with its stand-in."""
+    return {
+        is_signed: cache(is_signed),
+        release.is_in_container: lambda: _host.node is not None and _host.node.is_container,
+        container.read_container_settings: lambda: Settings(_host.node.settings),
+        signals.ignore_signals: _ignore,
+        # Planning a change of settings
+        planning.find_service: _host.find_service,
+        planning._read_state: lambda _: planning.EMPTY_STATE,
+        planning.has_record: lambda *_: False,
+        planning.read_recorded_name: lambda *_: _host.node.name,
+        planning.find_small_table: _ignore,
+        planning.find_untrusted_bridges: lambda _: {},
+        # The services
+        service.restart: _host.restart,
+        service.start_guard: _ignore,
+        service.read_messages: _ignore,
+        systemd.has_systemd: lambda: False,
+        running_helper._read_with_pid: _host.read_helper,
+        # The agent
+        client.get: lambda _, kind: _host.node.ask_agent(kind, {}),
+        client.post: lambda _, kind, arguments: _host.node.ask_agent(kind, arguments),
+        proof.prove_tunnels: lambda peers, _: {peer.name: proof.Proof(1.0) for peer in peers},
+        # Connections, addresses and the host's firewall
+        clients.list_clients: lambda: list(_host.node.clients),
+        clients.list_tracked_clients: list,
+        clients.list_listening_ports: lambda _: {"tcp": set(), "udp": set()},
+        clients.is_outsider: lambda _: False,
+        addresses.find_source_address: _host.find_source_address,
+        addresses.is_of_this_host: lambda address: address == _host.node.address,
+        addresses.find_default_route_sources: _ignore,
+        facts.read_configured_ingress: lambda *_: None,
+        # The guests' link
+        guest_link._run: lambda *command, given="": _host.node.run_program(*command, given=given),
+        guest_link.is_up: lambda: _host.node.peers is not None,
+        guest_link.require_programs: _ignore,
+        guest_link.start_detached: _ignore,
+        guest_link._await_names: lambda _: True,
+        guest_requests.can_expire_guests: lambda: True,
+        guest_requests.read_private_key: lambda *_: bytes(_host.node.private_key),
+        guest_requests.check_port: _ignore,
+        guest_requests.find_closed_guest_port: _ignore,
+        # Forwarding
+        upkeep.apply: _host.forward,
+        upkeep.warn_and_start_services: _ignore,
+        state.read_plan: lambda: _host.node.forwarding,
+        rpc.update_forwarding: guest_link._update_firewall,
+    }
+
+
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     """Put the simulated operating system underneath the node's code."""
     modules = [module for name, module in sys.modules.items() if name.startswith(("wesher.", "tests.unit.owner."))]
@@ -363,60 +424,17 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
             for name in [name for name, value in vars(module).items() if value is original]:
                 monkeypatch.setattr(module, name, stand_in)
 
-    def ignore(*_: object) -> tuple[()]:
-        return ()
-
-    stand_ins: dict[Callable[..., Any], Callable[..., Any]] = {
-        is_signed: cache(is_signed),
-        release.is_in_container: lambda: _host.node is not None and _host.node.is_container,
-        container.read_container_settings: lambda: Settings(_host.node.settings),
-        signals.ignore_signals: ignore,
-        planning.find_service: _host.find_service,
-        planning._read_state: lambda _: planning.EMPTY_STATE,
-        planning.has_record: lambda *_: False,
-        planning.read_recorded_name: lambda *_: _host.node.name,
-        planning.find_small_table: ignore,
-        planning.find_untrusted_bridges: lambda _: {},
-        service.restart: _host.restart,
-        service.start_guard: ignore,
-        service.read_messages: ignore,
-        systemd.has_systemd: lambda: False,
-        running_helper._read_with_pid: _host.read_helper,
-        client.get: lambda _, kind: _host.node.ask_agent(kind, {}),
-        client.post: lambda _, kind, arguments: _host.node.ask_agent(kind, arguments),
-        proof.prove_tunnels: lambda peers, _: {peer.name: proof.Proof(1.0) for peer in peers},
-        clients.list_clients: lambda: list(_host.node.clients),
-        clients.list_tracked_clients: list,
-        clients.list_listening_ports: lambda _: {"tcp": set(), "udp": set()},
-        clients.is_outsider: lambda _: False,
-        addresses.find_source_address: _host.find_source_address,
-        addresses.is_of_this_host: lambda address: address == _host.node.address,
-        addresses.find_default_route_sources: ignore,
-        facts.read_configured_ingress: lambda *_: None,
-        guest_link._run: lambda *command, given="": _host.node.run_program(*command, given=given),
-        guest_link.is_up: lambda: _host.node.peers is not None,
-        guest_link.require_programs: ignore,
-        guest_link.start_detached: ignore,
-        guest_link._await_names: lambda _: True,
-        guest_requests.can_expire_guests: lambda: True,
-        guest_requests.read_private_key: lambda *_: bytes(_host.node.private_key),
-        guest_requests.check_port: ignore,
-        guest_requests.find_closed_guest_port: ignore,
-        upkeep.apply: _host.forward,
-        upkeep.warn_and_start_services: ignore,
-        state.read_plan: lambda: _host.node.forwarding,
-        rpc.update_forwarding: guest_link._update_firewall,
-    }
-    for original, stand_in in stand_ins.items():
+    for original, stand_in in _make_stand_ins().items():
         substitute(original, stand_in)
     substitute(options.GUESTS_FILE, _GUESTS_FILE)
+
     monkeypatch.setattr(instance, "SETTINGS_FILE", f"./{_SETTINGS_FILE}")
     monkeypatch.setattr(instance.Instance, "lock_file", _LOCK_FILE)
     monkeypatch.setattr(guest_link, "_LOCK_FILE", f"guests.{_LOCK_FILE}")
     monkeypatch.setattr(probes, "_DEADLINES_FILE", "./probes")
     monkeypatch.setattr(guest_link, "os", SimpleNamespace(**{**vars(os), "geteuid": lambda: 0}))
-    monkeypatch.setattr("wesher.admin.settings.applying.find_local_overlaps", ignore)
+    monkeypatch.setattr("wesher.admin.settings.applying.find_local_overlaps", _ignore)
     monkeypatch.setattr("wesher.admin.settings.verdict.measure_round_trip", lambda *_: 1.0)
     monkeypatch.setattr(advice, "_setup", advice.get_setup())  # a trial changes it
-    monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=ignore))
+    monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=_ignore))
     monkeypatch.setattr(os, "fsync", _host.sync)

@@ -157,8 +157,9 @@ class Team:
         self.write("anna", {"overlay-net": str(NET), "owners": keys, **_FIRST_FILE})
         self.succeed("anna", f"init {' '.join(HOSTS)}")
         self.succeed("anna", "invite --for 'ci-*'")
-        for name in (OWN_DEVICE, "bob-phone") if setup.has_guests else ():
-            self.succeed("anna", self.make_guest_command("anna", name))
+        if setup.has_guests:
+            for name in (OWN_DEVICE, "bob-phone"):
+                self.succeed("anna", self.make_guest_command("anna", name))
         if setup.has_container:
             self._add_container()
         self.succeed("anna", "plan")
@@ -387,12 +388,15 @@ class Team:
         devices = meaning.list_devices(file)
         hub = meaning.find_hub(file)
         if hub in self.list_reached(person, file):
-            listed = {device.key for device in devices}
             served = [served.device for served in self.world.nodes[hub].list_served()]
-            devices += [device for device in served if device.key not in listed]
-            present = {device.key for device in devices}
-            devices += [device for device in self.world.admitted if device.key not in present]
-        return {device.key for device in devices if any(meaning.matches(one, device.name) for one in patterns)}
+            devices = _add_new_devices(devices, served)
+            devices = _add_new_devices(devices, self.world.admitted)
+
+        keys = set()
+        for device in devices:
+            if any(meaning.matches(pattern, device.name) for pattern in patterns):
+                keys.add(device.key)
+        return keys
 
 
 def list_logins(file: Tables) -> dict[str, str]:
@@ -413,3 +417,9 @@ class _InOrder(Executor):
         except ssh.HostError as error:
             future.set_exception(error)
         return future
+
+
+def _add_new_devices(devices: list[Device], candidates: Collection[Device]) -> list[Device]:
+    """Return `devices`, followed by the candidates whose keys none of them has."""
+    keys = {device.key for device in devices}
+    return devices + [candidate for candidate in candidates if candidate.key not in keys]

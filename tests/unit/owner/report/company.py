@@ -68,21 +68,22 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
         address=NET[names.index(name) + 1],
         is_hidden=name.startswith(_HIDDEN),
         is_approved=True,
-        members=tuple(_describe_member(name, one, n) for n, one in enumerate(names, start=1) if one != name),
+        members=tuple(_describe_member(name, other, n) for n, other in enumerate(names, start=1) if other != name),
         routes=tuple(
-            Route(subnet=one, is_healthy=name != "office2") for one in list_subnets(settings.get("WESHER_ROUTES", ""))
+            Route(subnet=subnet, is_healthy=name != "office2")
+            for subnet in list_subnets(settings.get("WESHER_ROUTES", ""))
         ),
     )
     guests = tuple(
         Guest(
-            name=Name(own),
+            name=Name(guest_name),
             reach=(NET, OFFICE),
-            address=one.address,
-            public_key=one.public_key,
+            address=guest.address,
+            public_key=guest.public_key,
             is_from_file=True,
             last_handshake_s=n % 2 * 9000,
         )
-        for n, (own, one) in enumerate(file.inventory.list_guests_of(name).items())
+        for n, (guest_name, guest) in enumerate(file.inventory.list_guests_of(name).items())
     )
     served = file.inventory.guest_nets.get(name)
     interface = served and GuestInterface(
@@ -100,16 +101,24 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
 
 
 def _describe_member(viewer: str, name: str, number: int) -> Member:
+    state = "failed" if name == "web3" else "alive"
     is_relayed = viewer.startswith(_HIDDEN) and name.startswith(_HIDDEN)
+    if {viewer, name} == {"anna", "office1"}:
+        path_reason = "failed"
+    elif is_relayed:
+        path_reason = "idle"
+    else:
+        path_reason = "reachable"
+
     return Member(
         name=Name(name),
-        state="failed" if name == "web3" else "alive",
+        state=state,
         address=NET[number],
         version="1.0.0-1",
         signer=OWNER.key,
         is_hidden=name.startswith(_HIDDEN),
         path="relayed" if is_relayed else "direct",
-        path_reason="failed" if {viewer, name} == {"anna", "office1"} else "idle" if is_relayed else "reachable",
+        path_reason=path_reason,
         relay=Name("hub1") if is_relayed else None,
     )
 
@@ -124,11 +133,13 @@ def make_survey(size: int) -> Survey:
         other = (Name("backup1"),)
         health["db2"] = Health(problems=("no response through the tunnel",), subjects=(other,), broken=other)
         health["office2"] = replace(health["office2"], problems=(f"{OFFICE}: no response from {OFFICE[1]}",))
-    reports = [
-        NodeReport(one, "", problems=health[one].problems if one in health else ()) for one in file.inventory.nodes
-    ]
-    checks = [Finding(Member(name=Name(one), state="alive"), Verdict.MATCHING) for one in names if "worker" in one]
-    others = [NodeReport(one.label, "alive") for one in checks]
+
+    reports = []
+    for name in file.inventory.nodes:
+        problems = health[name].problems if name in health else ()
+        reports.append(NodeReport(name, "", problems=problems))
+    checks = [Finding(Member(name=Name(name), state="alive"), Verdict.MATCHING) for name in names if "worker" in name]
+    others = [NodeReport(check.label, "alive") for check in checks]
     return Survey(file, facts, health, MemberCheck(file, checks), reports, others)
 
 

@@ -32,28 +32,39 @@ settings = st.tuples(
 reaches = st.sampled_from([(NET, OFFICE), (NET,), (ip_network(NET[2]), ip_network(OFFICE[200]))])
 
 
+def list_targets(mesh: Mesh, matrix: Matrix) -> list[tuple]:
+    """Return a node, an address and its row in the matrix: for each node's own address, and for four in the office."""
+    targets = [(node, node.address, row) for node, row in matrix.row_of.items()]
+    for address in (OFFICE[1], OFFICE[20], OFFICE[129], OFFICE[200]):
+        rows = [row for row in matrix.rows if row.subnet and address in row.subnet]
+        narrowest = max(rows, key=lambda row: row.subnet.prefixlen)
+        targets.append((mesh.nodes["office1"], address, narrowest))
+    return targets
+
+
 @pytest.mark.full
 @given(st.tuples(*[settings] * 5), st.tuples(reaches, reaches), st.booleans())
 def test_every_cell_agrees_with_the_policy_code(drawn: tuple, reach: tuple, is_from_file: bool) -> None:
     """A node may know an address by another guest's name, as it does if it has missed a change."""
-    facts, known = {}, {}
-    for (name, own), (allow, names) in zip(SURVEY.facts.items(), drawn, strict=True):
+    facts = {}
+    known = {}
+    for (name, original), (allow, names) in zip(SURVEY.facts.items(), drawn, strict=True):
         known[name] = dict(zip(ADDRESSES, names, strict=False))
         admitted = ",".join(f"{guest}={address}" for address, guest in known[name].items())
-        guests = [replace(one, reach=reach[n], is_from_file=is_from_file) for n, one in enumerate(own.guests)]
-        facts[name] = replace(own, guests=guests, running=replace(own.running, allow=",".join(allow), guests=admitted))
-    matrix = Matrix(mesh := Mesh(replace(SURVEY, facts=facts)))
+        guests = [replace(guest, reach=reach[n], is_from_file=is_from_file) for n, guest in enumerate(original.guests)]
+        running = replace(original.running, allow=",".join(allow), guests=admitted)
+        facts[name] = replace(original, guests=guests, running=running)
+    mesh = Mesh(replace(SURVEY, facts=facts))
+    matrix = Matrix(mesh)
 
-    targets = [(node, node.address, row) for node, row in matrix.row_of.items()]
-    for address in (OFFICE[1], OFFICE[20], OFFICE[129], OFFICE[200]):
-        rows = [one for one in matrix.rows if one.subnet and address in one.subnet]
-        targets.append((mesh.nodes["office1"], address, max(rows, key=lambda one: one.subnet.prefixlen)))
+    targets = list_targets(mesh, matrix)
     assert len(targets) == 9
     for (node, address, row), source, port in product(targets, mesh.devices, (0, 22, 23, 443, 500)):
-        in_force, name = parse_rules(facts[node.name].running.allow), source.name
+        in_force = parse_rules(facts[node.name].running.allow)
+        name = source.name
         if source.served and source.server is not node and in_force:
             name = known[node.name].get(source.address) if is_from_file else "hub1"
-        is_routed = not source.served or any(address in one for one in source.served.reach)
+        is_routed = not source.served or any(address in net for net in source.served.reach)
         wanted = AccessRule("", ((port, port),), ip_network(address))
         is_shown = any(low <= port <= high for low, high in matrix.get_ports(row, matrix.column_of[source]))
         assert is_shown == bool(name and is_routed and allows_all(in_force, name, wanted))

@@ -114,21 +114,39 @@ def test_whatever_a_node_says_stays_text(desk: Desk, hosts: list[FakeHost]) -> N
     assert not [value for one in page.iter() for value in one.attrib.values() if "script" in value]
 
 
+def write_overlapping_rules(bits: int) -> str:
+    """Return one rule for each bit, with eight ports of its own. Each name x<n>-* has a code, whose bits say which of
+    the rules it is in, so no two of them have the same rights."""
+    if bits == 6:
+        codes = list(range(48))
+    else:
+        codes = []
+        for high in range(16):
+            codes += [1 << high | 1 << low for low in range(high)]
+
+    rules = []
+    for bit in range(bits):
+        who = "+".join(f"x{n}-*" for n, code in enumerate(codes) if code >> bit & 1)
+        ports = "+".join(str(99 * bit + 2 * k + 1) for k in range(8))
+        rules.append(f"{who}:{ports}")
+    return ",".join(rules)
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("bits", [6, 16], ids=["rules that just fit", "rules that do not"])
 def test_one_node_can_neither_blow_up_the_page_nor_crowd_out_the_others(
     desk: Desk, hosts: list[FakeHost], bits: int
 ) -> None:
-    names, nets = [Name(f"x{n}-{'<' * 200}") for n in range(2000)], [ip_network((11 << 24) + n) for n in range(2000)]
-    hosts[0].others = [Member(name=one, state="failed", subnets=(*nets[:8],)) for one in names]
-    hosts[0].guests = [Guest(name=one, reach=(NET, *nets[:8], nets[n // 100])) for n, one in enumerate(names)]
-    codes = range(48) if bits == 6 else [1 << one | 1 << other for one in range(16) for other in range(one)]
-    groups = ("+".join(f"x{n}-*" for n, code in enumerate(codes) if code >> bit & 1) for bit in range(bits))
-    allow = ",".join(f"{who}:{'+'.join(str(99 * n + 2 * k + 1) for k in range(8))}" for n, who in enumerate(groups))
-    routes = tuple(Route(subnet=one, is_healthy=False) for one in nets)
-    have_say(hosts[0], about=" ".join(one.raw for one in names), allow=allow, routes=routes)
+    names = [Name(f"x{n}-{'<' * 200}") for n in range(2000)]
+    nets = [ip_network((11 << 24) + n) for n in range(2000)]
+    hosts[0].others = [Member(name=name, state="failed", subnets=(*nets[:8],)) for name in names]
+    hosts[0].guests = [Guest(name=name, reach=(NET, *nets[:8], nets[n // 100])) for n, name in enumerate(names)]
+    allow = write_overlapping_rules(bits)
+    routes = tuple(Route(subnet=net, is_healthy=False) for net in nets)
+    have_say(hosts[0], about=" ".join(name.raw for name in names), allow=allow, routes=routes)
 
-    page = parse(text := desk.succeed("report").out)
+    text = desk.succeed("report").out
+    page = parse(text)
     assert len(text) < 3_000_000
     assert len(list_blamed(page)) < 10
     assert "web1 web2" in read(page, "td/span[.='22']/../../th")
