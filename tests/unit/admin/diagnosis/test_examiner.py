@@ -29,40 +29,44 @@ from wesher.common.wording.text import Name
 
 Examine = Callable[..., TunnelExaminer]
 
+STAND_INS = {  # for names in the examiner's module
+    "HEALING_S": 0,
+    "find_source_address": lambda _: ip_address("10.9.9.9"),
+    "find_rules_in_front": lambda *_: (),
+    "explain_opening_ports": lambda *_: "open it",
+    "find_closed_firewall": lambda *_, **__: None,
+    "resolve": lambda _: None,
+}
+
 
 @pytest.fixture
 def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
     """Return a function that makes an examiner for a status. All tunnels give `proof`, and all probes `outer`."""
 
     def examine(answer: dict[str, Any], proof: Proof, outer: EndpointResult = OUTER) -> TunnelExaminer:
-        found = read(NodeStatus, answer)
-        addresses = {peer.name: peer.gossip_addr for peer in found.peers} | {found.node.name: found.node.gossip_addr}
+        node_status = read(NodeStatus, answer)
+        addresses = {peer.name: peer.gossip_addr for peer in node_status.peers}
+        addresses[node_status.node.name] = node_status.node.gossip_addr
+
+        def describe_end(name: Name) -> End:
+            return End(name=name, addr=addresses[name], failure=read_reason(""), state="alive", tunnel=REPORT)
 
         def report_ends(_: Daemon, __: object, names: Mapping[str, str]) -> TunnelEnds:
-            near, far = (
-                End(name=name, addr=addresses[name], failure=read_reason(""), state="alive", tunnel=REPORT)
-                for name in (Name(names["other"]), Name(names["name"]))
-            )
+            near = describe_end(Name(names["other"]))
+            far = describe_end(Name(names["name"]))
             return TunnelEnds(ends=(near, far))
 
         def prove(peers: Iterable[ListedPeer], _: Daemon) -> dict[Name, Proof]:
             return {peer.name: proof for peer in peers}
 
-        for name, fake in {
-            "HEALING_S": 0,
-            "prove_tunnels": prove,
-            "measure_round_trip": lambda *_: proof.answer_ms,
-            "find_source_address": lambda _: ip_address("10.9.9.9"),
-            "find_rules_in_front": lambda *_: (),
-            "explain_opening_ports": lambda *_: "open it",
-            "find_closed_firewall": lambda *_, **__: None,
-            "resolve": lambda _: None,
-        }.items():
-            monkeypatch.setattr(tunnel_examiner, name, fake)
+        for name, stand_in in STAND_INS.items():
+            monkeypatch.setattr(tunnel_examiner, name, stand_in)
+        monkeypatch.setattr(tunnel_examiner, "prove_tunnels", prove)
+        monkeypatch.setattr(tunnel_examiner, "measure_round_trip", lambda *_: proof.answer_ms)
         monkeypatch.setattr(TunnelExaminer, "_probe_contact", lambda *_: ContactResult(endpoint_results=(outer,)))
-        monkeypatch.setattr(Daemon, "get", lambda *_: found)
+        monkeypatch.setattr(Daemon, "get", lambda *_: node_status)
         monkeypatch.setattr(Daemon, "post", report_ends)
-        return TunnelExaminer(Daemon("/nowhere", "wgoverlay"), found)
+        return TunnelExaminer(Daemon("/nowhere", "wgoverlay"), node_status)
 
     return examine
 

@@ -98,4 +98,5 @@ def test_a_silent_contact_is_awaited_and_reported_only_if_it_matters(
     ):
         contacts = [Contact(*silent.getsockname()), contact]
         view = _query_mesh(contacts, KEY, NEW.name, NEW.public_key, token_key, {"127.0.0.2": silent_name})
-    assert view.failures[:1] == (errno.ETIMEDOUT,) * is_awaited
+    expected = (errno.ETIMEDOUT,) if is_awaited else ()
+    assert view.failures[:1] == expected

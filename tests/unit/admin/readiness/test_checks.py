@@ -33,11 +33,12 @@ from wesher.launcher import plan
 
 def read_tree(directory: Path) -> dict[str, tuple[int, bytes]]:
     """Return each file with its time of change and its content."""
-    return {
-        str(path): (info.st_mtime_ns, path.read_bytes() if stat.S_ISREG(info.st_mode) else b"")
-        for path in directory.rglob("*")
-        for info in [path.lstat()]
-    }
+    tree = {}
+    for path in directory.rglob("*"):
+        info = path.lstat()
+        content = path.read_bytes() if stat.S_ISREG(info.st_mode) else b""
+        tree[str(path)] = (info.st_mtime_ns, content)
+    return tree
 
 
 # --- the command

@@ -222,4 +222,5 @@ def test_a_setting_that_blocking_or_forwarding_would_miss_is_a_warning(
         systemd.services[name]["Environment"] = [setting]
     found = findings(read_service("wesher@lab"), tmp_path / "hosts")
     fix = f"{setting.partition('=')[2]} in {tmp_path}/wesher-lab"
-    assert [(level, text.endswith(fix)) for level, text in found] == [(Level.WARNING, True)] * is_misplaced
+    expected = [(Level.WARNING, True)] if is_misplaced else []
+    assert [(level, text.endswith(fix)) for level, text in found] == expected

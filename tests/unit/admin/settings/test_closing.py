@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from privhelper.addressing import Address
 from wesher.admin.settings import applying, closing, planning
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.file import SettingsFile
@@ -21,6 +22,22 @@ from wesher.common.wording.text import Name
 
 OWNER = {"WESHER_OWNER": "AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"}
 NEW = {"WESHER_ALLOW": "anna:22"}
+
+
+def make_restart_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(closing, "restart", lambda *_: "wesher.service fails")
+    monkeypatch.setattr(closing, "start_guard", lambda _: None)
+    monkeypatch.setattr(closing, "ignore_signals", lambda: None)
+    monkeypatch.setattr(applying, "read_messages", lambda *_: [])
+
+
+def simulate_login(monkeypatch: pytest.MonkeyPatch, source: Address, local: Address) -> None:
+    """Have this host's only connection be one from `source` to port 22 of its address `local`."""
+    monkeypatch.setattr(planning, "read_text", lambda _: "")
+    monkeypatch.setattr(planning, "list_clients", lambda: [Client(source, local, 22)])
+    monkeypatch.setattr(planning, "list_tracked_clients", list)
+    monkeypatch.setattr(planning, "find_source_address", lambda _: local)
+    monkeypatch.setattr(planning, "find_untrusted_bridges", lambda _: {})
 
 
 @pytest.mark.guards("F-233")
@@ -39,10 +56,7 @@ def test_only_the_helper_decides_whether_a_failed_restart_is_undone(
 ) -> None:
     content = running_helper._Content((("interface", "wgoverlay"), ("allow", published)))
     monkeypatch.setattr(running_helper, "_read_with_pid", lambda _: (content, 1 if is_helper_running else None))
-    monkeypatch.setattr(closing, "restart", lambda *_: "wesher.service fails")
-    monkeypatch.setattr(closing, "start_guard", lambda _: None)
-    monkeypatch.setattr(closing, "ignore_signals", lambda: None)
-    monkeypatch.setattr(applying, "read_messages", lambda *_: [])
+    make_restart_fail(monkeypatch)
 
     file = SettingsFile(str(tmp_path / "settings"), str(tmp_path / "lock"))
     file.write("old")
@@ -57,16 +71,13 @@ def test_only_the_helper_decides_whether_a_failed_restart_is_undone(
 
 
 def test_a_connection_can_be_named_by_its_address_whatever_the_agent_calls_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    own, thief = ip_address("10.70.0.1"), ip_address("10.70.0.9")
+    local = ip_address("10.70.0.1")
+    thief = ip_address("10.70.0.9")
     member = SimpleNamespace(name=Name("another-name-each-time"), overlay_addr=thief, state="alive")
-    answer = SimpleNamespace(node=SimpleNamespace(overlay_addr=own), members=[member])
+    answer = SimpleNamespace(node=SimpleNamespace(overlay_addr=local), members=[member])
     daemon = SimpleNamespace(get=lambda _: answer, settings=SimpleNamespace(find=lambda _: "anna"))
     monkeypatch.setattr(planning, "get_daemon", lambda _: daemon)
-    monkeypatch.setattr(planning, "read_text", lambda _: "")
-    monkeypatch.setattr(planning, "list_clients", lambda: [Client(thief, own, 22)])
-    monkeypatch.setattr(planning, "list_tracked_clients", list)
-    monkeypatch.setattr(planning, "find_source_address", lambda _: own)
-    monkeypatch.setattr(planning, "find_untrusted_bridges", lambda _: {})
+    simulate_login(monkeypatch, thief, local)
 
     present = OWNER | {"WESHER_ALLOW": "anna:22,eve"}
     service = Service((), present, {"ActiveState": "active"}, None)

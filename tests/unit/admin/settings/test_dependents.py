@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
 from tests.unit.cli.test_set import path  # noqa: F401 - a fixture
 from tests.unit.command_line import Run
-from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.proof import Proof
 from wesher.admin.settings import planning, verdict
@@ -22,6 +23,7 @@ from wesher.common.metadata.node import RELAY_FLAG, AddressClaim, MetaFormat, No
 from wesher.common.output.messages import CommandError
 from wesher.common.service.systemd import Service
 from wesher.common.state.file import StateFile
+from wesher.common.wording.text import Name
 
 DESK = peer(name="desk", gossip_addr="10.1.0.1:7946", overlay_addr="10.1.0.1")
 NAS = peer(name="nas", gossip_addr="10.1.0.2:7946", overlay_addr="10.1.0.2")
@@ -67,6 +69,9 @@ def test_a_shared_port_and_the_last_relay_only_go_by_force(
             raise CommandError("not scripted")
         return read(NodeStatus, status(*peers))
 
+    def prove_tunnels(tested: Iterable[ListedPeer], _: Daemon) -> dict[Name, Proof]:
+        return {other.name: Proof(None if other.name.raw == "silent" else 1.0) for other in tested}
+
     unit = {"Id": "wesher.service", "ActiveState": "active", "Environment": [], "EnvironmentFiles": [[path, True]]}
     saved = SimpleNamespace(
         cluster_key=bytes(32), nodes=[make_saved_node("relay", RELAY_FLAG), make_saved_node("frugal", 0)]
@@ -75,11 +80,8 @@ def test_a_shared_port_and_the_last_relay_only_go_by_force(
         monkeypatch.setattr(module, "find_service", lambda _: Service([], {}, unit, None))
     monkeypatch.setattr(Daemon, "get", get)
     monkeypatch.setattr(StateFile, "load", lambda _: saved)
-    monkeypatch.setattr(
-        verdict,
-        "prove_tunnels",
-        lambda tested, _: {one.name: Proof(None if one.name.raw == "silent" else 1.0) for one in tested},
-    )
+    monkeypatch.setattr(verdict, "prove_tunnels", prove_tunnels)
+
     mesh_file = path.parent.with_name("mesh.toml")
     mesh_file.write_text(f'["*"]\n{content}')
     words = "set", "--check", "--file", str(mesh_file)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +13,7 @@ import pytest
 
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
-from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.proof import Proof
 from wesher.admin.settings import trial, verdict
@@ -76,9 +76,13 @@ def test_a_failed_node_with_the_same_address_does_not_make_a_login_count_as_lost
     """A login that counts as lost before a change is not protected from it."""
     address = str(INSIDE.address)
     answer = read(NodeStatus, status(peer(name="a", overlay_addr=address, state="failed"), peer(overlay_addr=address)))
-    proofs = {one.name: Proof(1.0 if one.state == "alive" else None) for one in answer.peers}
+    proofs = {other.name: Proof(1.0 if other.state == "alive" else None) for other in answer.peers}
+
+    def prove_tunnels(peers: Iterable[ListedPeer], _: Daemon) -> dict[Name, Proof]:
+        return {other.name: proofs[other.name] for other in peers}
+
     monkeypatch.setattr(verdict, "find_route", lambda _: answer.node.overlay_addr)
-    monkeypatch.setattr(verdict, "prove_tunnels", lambda peers, _: {one.name: proofs[one.name] for one in peers})
+    monkeypatch.setattr(verdict, "prove_tunnels", prove_tunnels)
     monkeypatch.setattr(Daemon, "get", lambda *_: answer)
     assert verdict.observe(Daemon("/none", "none"), [INSIDE]).stranded == []
 
@@ -90,29 +94,50 @@ def file(tmp_path: Path) -> SettingsFile:
     return SettingsFile(str(tmp_path / "wesher"), str(tmp_path / "lock"))
 
 
+@dataclass
+class VirtualTime:
+    """A stand-in for the module `time`, in which only sleeping lets time pass."""
+
+    now: float = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
 @pytest.fixture
 def try_change(file: SettingsFile, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """Return a function that runs a trial in virtual time, and returns its error. It takes what the node is like at
     each second with the new settings, and for how long one of its two tunnels stays silent."""
-    now = 0.0
-
-    def sleep(seconds: float) -> None:
-        nonlocal now
-        now += seconds
-
-    def prove(is_silent: bool) -> dict[Name, Proof]:
-        return {Name("web"): Proof(1.0), Name("hotel"): Proof(None if is_silent else 1.0)}
+    clock = VirtualTime()
 
     def run(
         new: Callable[[float], Observation], old: Observation = GOOD, failure: str = "", silent_s: float = 0
     ) -> str:
-        monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
+        def restart(*_: object) -> str:
+            if file.read() == "new":
+                return failure
+            return ""
+
+        def observe(*_: object) -> Observation:
+            if file.read() == "new":
+                return new(clock.now)
+            return old
+
+        def prove_tunnels(*_: object) -> dict[Name, Proof]:
+            is_silent = file.read() == "new" and clock.now < silent_s
+            return {Name("web"): Proof(1.0), Name("hotel"): Proof(None if is_silent else 1.0)}
+
+        monkeypatch.setattr(trial, "time", clock)
         monkeypatch.setattr(trial, "start_guard", lambda _: None)
         monkeypatch.setattr(trial, "ignore_signals", lambda: None)
-        monkeypatch.setattr(trial, "restart", lambda *_: failure if file.read() == "new" else "")
-        monkeypatch.setattr(trial, "observe", lambda *_: new(now) if file.read() == "new" else old)
+        monkeypatch.setattr(trial, "restart", restart)
+        monkeypatch.setattr(trial, "observe", observe)
         monkeypatch.setattr(Daemon, "get", lambda *_: read(NodeStatus, status(peer(name="web"), peer(name="hotel"))))
-        monkeypatch.setattr(verdict, "prove_tunnels", lambda *_: prove(file.read() == "new" and now < silent_s))
+        monkeypatch.setattr(verdict, "prove_tunnels", prove_tunnels)
+
         error = ""
         try:
             daemon = Daemon("/run/wesher", "wgoverlay")
