@@ -25,7 +25,8 @@ def serving(
 
     Each of `commands` gets the arguments, and returns the reason if it refuses. If the reason is empty, the answer is
     the one in `results`."""
-    ready, end = threading.Event(), asyncio.Event()
+    ready = threading.Event()
+    end = asyncio.Event()
     loops: list[asyncio.AbstractEventLoop] = []
 
     async def serve() -> None:

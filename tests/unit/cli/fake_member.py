@@ -36,13 +36,17 @@ class FakeMember:
         reaches_reply_address: bool = True,
     ) -> None:
         self._keyring = Keyring([key])
-        self._answers_udp, self._max_datagram_bytes = udp, max_datagram_bytes
-        self._uses_reply_address, self._reaches_reply_address = uses_reply_address, reaches_reply_address
+        self._answers_udp = udp
+        self._max_datagram_bytes = max_datagram_bytes
+        self._uses_reply_address = uses_reply_address
+        self._reaches_reply_address = reaches_reply_address
+
         self._udp, listener = _on_one_port()
         self.port: int = self._udp.getsockname()[1]
         self._tcp = listener if tcp else None
         if not tcp:
             listener.close()
+
         self._end, self._ended = os.pipe()
         self._thread = threading.Thread(target=self._run)
 

@@ -34,7 +34,11 @@ def graph(names: Sequence[str], *rows: Mapping[str, Any], not_asked: int = 0, le
 def complete_mesh(size: int, age: float | None = 5) -> dict[str, Any]:
     """Return the answer for a mesh of this size in which each member sees all others."""
     names = [f"n{number:04}" for number in range(size)]
-    return graph(names, *(row(name, [A] * size, [None if name == other else age for other in names]) for name in names))
+    rows = []
+    for name in names:
+        ages = [None if name == other else age for other in names]
+        rows.append(row(name, [A] * size, ages))
+    return graph(names, *rows)
 
 
 MIXED = graph(

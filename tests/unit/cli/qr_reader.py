@@ -11,8 +11,13 @@ LIGHT = {" ": (0, 0), "\u2580": (1, 0), "\u2584": (0, 1), "\u2588": (1, 1)}
 
 def decode(drawn: str) -> str:
     """Return the text of a QR code on a terminal, on which blocks are light."""
-    modules = [[LIGHT[character][half] for character in line] for line in drawn.splitlines() for half in (0, 1)]
-    rows = [bytes(255 * module for module in row for _ in range(PIXELS)) for row in modules for _ in range(PIXELS)]
+    rows: list[bytes] = []
+    for line in drawn.splitlines():
+        for half in (0, 1):
+            shades = [255 * LIGHT[character][half] for character in line]
+            row = b"".join(bytes([shade] * PIXELS) for shade in shades)
+            rows += [row] * PIXELS
+
     picture = memoryview(b"".join(rows)).cast("B", shape=[len(rows), len(rows[0])])
-    (found,) = zxingcpp.read_barcodes(picture)
-    return str(found.text)
+    (barcode,) = zxingcpp.read_barcodes(picture)
+    return str(barcode.text)

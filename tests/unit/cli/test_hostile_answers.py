@@ -105,10 +105,23 @@ def make_answers(text: str) -> dict[str, Any]:
     return found
 
 
+def make_routes(answers: dict[str, Any]) -> dict[str, Any]:
+    """Return what the daemon serves at each path. Each stream of events has just one."""
+    routes = dict(answers)
+    for path in ("/events", "/events/old", "/events/new"):
+        routes[path] = iter([answers["/events"]])
+    return routes
+
+
 def find_leaves(value: Any, *path: Any) -> Iterator[tuple[Any, ...]]:
     """Yield the way to each value inside a JSON value that has no further ones."""
-    inside = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    ways = [way for key, one in inside for way in find_leaves(one, *path, key)]
+    ways: list[tuple[Any, ...]] = []
+    if isinstance(value, dict):
+        for key, field in value.items():
+            ways += find_leaves(field, *path, key)
+    elif isinstance(value, list):
+        for index, item in enumerate(value):
+            ways += find_leaves(item, *path, index)
     yield from ways or [path]
 
 
@@ -120,8 +133,10 @@ def list_commands(group: click.Group, *words: str) -> Iterator[list[str]]:
         elif "runtime_dir" in {param.name for param in command.params} and name not in ("agent", "check"):
             needed = ["--wait", "0"] if name == "rotate" else []
             switches = [param.opts[0] for param in command.params if isinstance(param, click.Option) and param.is_flag]
-            names = [param for param in command.params if isinstance(param, click.Argument) and param.required]
-            yield from ([*words, name, *needed, *switch, *["NAME" for _ in names]] for switch in ([], *zip(switches)))
+            names = ["NAME" for param in command.params if isinstance(param, click.Argument) and param.required]
+            yield [*words, name, *needed, *names]
+            for switch in switches:
+                yield [*words, name, *needed, switch, *names]
 
 
 COMMANDS = list(list_commands(cli))
@@ -134,12 +149,12 @@ def test_no_command_prints_a_command_of_the_attacker(
     ask_daemon: Run, tmp_path: Path, command: list[str], text: str
 ) -> None:
     """A name is escaped, and all other texts are ours. JSON output has the names as they are."""
-    given = make_answers(text)
-    routes = {path: iter([answer]) if path == "/events" else answer for path, answer in given.items()}
-    routes |= {f"/events/{part}": iter([given["/events"]]) for part in ("old", "new")}
+    answers = make_answers(text)
+    routes = make_routes(answers)
     words = [text.replace("\x07", "") if word == "NAME" else word for word in command]
-    with serving(tmp_path, routes, dict.fromkeys(COMMAND_PATHS, lambda _: ""), given):
+    with serving(tmp_path, routes, dict.fromkeys(COMMAND_PATHS, lambda _: ""), answers):
         code, out, err = ask_daemon(*words)
+
     assert re.search("Traceback|does not support this command|are different versions", err) is None
     shown = err if "--json" in command else out + err
     assert all(line.isascii() and line.isprintable() for line in (out + err).splitlines())

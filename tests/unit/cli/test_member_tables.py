@@ -164,26 +164,32 @@ V6 = {
 BUSY: dict[str, Any] = {"rx_bytes": 1023 << 20, "tx_bytes": 1023 << 20, "rtt_ms": 123.4, "last_handshake_s": 7199}
 
 
-@pytest.mark.parametrize("name", ["web-N", "frontend-N.eu-central-1.internal.example.com", "\x1b[2J \nN" * 30])
-@pytest.mark.parametrize("addresses", [V4, V6])
-def test_no_line_is_wider_than_the_terminal(addresses, name):
-    """The mesh has 30 peers with long values, some problems, and refused members."""
-    names = [name.replace("N", str(number)) for number in range(30)]
+def make_busy_status(names, addresses):
+    """Return a status with these peers, all with long values, and with a problem and 30 refused members."""
     answer = status(
         *(peer(name=name, **addresses | BUSY) for name in names),
         refused=tuple(refusal(f"stranger-{number}.example", "PEER_WEAK_KEY") for number in range(30)),
         problems=(Fault.HOSTS_REPLACED.encode(),),
     )
     answer["node"] |= {"overlay_addr": addresses["overlay_addr"], "gossip_addr": addresses["gossip_addr"]}
+    return answer
+
+
+@pytest.mark.parametrize("name", ["web-N", "frontend-N.eu-central-1.internal.example.com", "\x1b[2J \nN" * 30])
+@pytest.mark.parametrize("addresses", [V4, V6])
+def test_no_line_is_wider_than_the_terminal(addresses, name):
+    """The mesh has 30 peers with long values, some problems, and refused members."""
+    names = [name.replace("N", str(number)) for number in range(30)]
+    answer = make_busy_status(names, addresses)
     members = [
         member(name=name, **addresses, state="failed", retained=True, version="1.23.456+deb13~1") for name in names
     ]
+
     lines = show(format_status, answer, 80) + show(format_members, {"members": members}, 80)
     assert [line for line in lines if len(line) > 80] == []
     headings = [line.split() for line in lines if line.startswith("NODE")]
-    assert [{"NODE", "STATE", "HANDSHAKE"} <= {*headings[0]}, {"NODE", "STATE", "VERSION"} <= {*headings[1]}] == [
-        True
-    ] * 2
+    assert {"NODE", "STATE", "HANDSHAKE"} <= set(headings[0])
+    assert {"NODE", "STATE", "VERSION"} <= set(headings[1])
 
 
 def test_a_wide_terminal_has_all_columns():

@@ -74,9 +74,16 @@ def encode(view: object) -> Callable[[int], bytes]:
 
 
 def list_fields(value: Any, path: str = "") -> set[str]:
+    fields = set()
     if isinstance(value, dict):
-        return {field for name, one in value.items() for field in list_fields(one, f"{path}.{name}")}
-    return {field for one in value for field in list_fields(one, path)} if isinstance(value, list) else {path}
+        for name, inner in value.items():
+            fields |= list_fields(inner, f"{path}.{name}")
+    elif isinstance(value, list):
+        for item in value:
+            fields |= list_fields(item, path)
+    else:
+        fields.add(path)
+    return fields
 
 
 def add_field(value: Any) -> Any:

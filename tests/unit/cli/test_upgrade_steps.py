@@ -30,7 +30,11 @@ def test_only_a_direct_tunnel_with_a_public_end_needs_no_third_node(
     )
     answer["node"]["hidden"] = is_hidden
     node = read(NodeStatus, answer)
-    daemon = SimpleNamespace(get=lambda kind: node if kind is NodeStatus else SimpleNamespace(members=()))
+
+    def get(kind: type) -> object:
+        return node if kind is NodeStatus else SimpleNamespace(members=())
+
+    daemon = SimpleNamespace(get=get)
     proofs = {other.name: Proof(None if other.name.raw == "broken" else 1.0) for other in node.peers}
     monkeypatch.setattr(upgrade, "prove_tunnels", lambda *_: proofs)
 

@@ -302,19 +302,24 @@ def test_a_line_to_a_member_without_a_report_is_dashed():
     assert '  n0 -> n1 [dir=none, style=dashed, color="#c4c4c4", penwidth=1, label="unknown"];' in text
 
 
+def list_red_links(answer):
+    return [line for line in show(format_graph_as_dot, answer) if RED in line and "->" in line]
+
+
 def test_a_missing_link_is_drawn_only_between_members_of_one_group():
     """In a mesh of two halves, there would be too many. Two members that see nobody are one group."""
-    whole = show(format_graph_as_dot, break_links(6, (0, 5)))
-    assert [line for line in whole if RED in line and "->" in line] == [
+    assert list_red_links(break_links(6, (0, 5))) == [
         '  n0 -> n5 [dir=none, style=solid, color="#cf222e", penwidth=3, label="none"];'
     ]
-    halves = break_links(6, *((one, other) for one in (0, 2, 4) for other in (1, 3, 5)))
-    assert [{*map(str, names)} for names in Graph(read(GraphReport, halves)).find_partitions() if names] == [
+
+    halves = break_links(6, *((even, odd) for even in (0, 2, 4) for odd in (1, 3, 5)))
+    partitions = Graph(read(GraphReport, halves)).find_partitions()
+    assert [{*map(str, names)} for names in partitions if names] == [
         {"n0000", "n0002", "n0004"},
         {"n0001", "n0003", "n0005"},
     ]
-    assert not any(RED in line for line in show(format_graph_as_dot, halves) if "->" in line)
-    assert any(RED in line for line in show(format_graph_as_dot, break_links(2, (0, 1))) if "->" in line)
+    assert not list_red_links(halves)
+    assert list_red_links(break_links(2, (0, 1)))
 
 
 @pytest.mark.parametrize("answer", [MIXED, EVIL, complete_mesh(12), complete_mesh(1)])
