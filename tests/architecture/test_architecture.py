@@ -128,12 +128,13 @@ def find_cycles(modules: Graph) -> set[str]:
 
 def find_misplaced_imports(modules: Graph) -> set[tuple[str, str]]:
     """Return the imports of libraries outside their home."""
-    return {
-        (name, target)
-        for name, targets in modules.items()
-        for target in targets
-        if (home := HOMES.get(target.split(".")[0])) is not None and not is_inside(name, home)
-    }
+    misplaced = set()
+    for name, targets in modules.items():
+        for target in targets:
+            home = HOMES.get(target.split(".")[0])
+            if home is not None and not is_inside(name, home):
+                misplaced.add((name, target))
+    return misplaced
 
 
 @pytest.mark.full
@@ -181,38 +182,42 @@ def test_only_the_listed_modules_of_the_helper_do_io() -> None:
     assert found == HELPER_IO
 
 
+def read_helper_sources() -> dict[str, str]:
+    """Return the text of each of the helper's modules, by its name."""
+    return {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
+
+
 def test_the_helper_never_uses_the_wireguard_private_key() -> None:
     """It can only verify signatures. The devices can erase the key, and the one for
     wireguard-go compares a hash to notice that another program has replaced it."""
-    sources = {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
+    sources = read_helper_sources()
     primitives = {name for source in sources.values() for name in find_imports(source) if is_inside(name, {"nacl"})}
     assert {name.rpartition(".")[2] for name in primitives} == {
         *("bindings", "crypto_hash_sha512", "crypto_sign_open", "exceptions", "CryptoError")
     }
-    users = {
-        f"{module}.{node.name}"
-        for module, source in sources.items()
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.FunctionDef) and "private_key" in ast.unparse(node).lower()
-    }
+
+    users = set()
+    for module, source in sources.items():
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.FunctionDef) and "private_key" in ast.unparse(node).lower():
+                users.add(f"{module}.{node.name}")
     assert users == {"wireguard.clear", "wireguard.read"}
 
 
 def test_only_the_protocol_decodes_requests() -> None:
     """The server receives a request, looks at its version, and hands it over. No other module can get at its bytes."""
-    sources = {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
+    sources = read_helper_sources()
     assert {name for name, source in sources.items() if re.search(r"LAYOUTS|decode_peer", source)} == {"protocol"}
     assert {name for name, source in sources.items() if re.search(r"agent\.recv|decode_request", source)} == {
         "protocol",
         "server",
     }
-    server = ast.parse(sources["server"])
-    uses = {
-        ast.unparse(parent)
-        for parent in ast.walk(server)
-        for node in ast.iter_child_nodes(parent)
-        if isinstance(node, ast.Name) and node.id == "request" and isinstance(node.ctx, ast.Load)
-    }
+
+    uses = set()
+    for parent in ast.walk(ast.parse(sources["server"])):
+        for node in ast.iter_child_nodes(parent):
+            if isinstance(node, ast.Name) and node.id == "request" and isinstance(node.ctx, ast.Load):
+                uses.add(ast.unparse(parent))
     assert {use.partition("(")[0] for use in uses} == {"not request", "request[0]", "protocol.decode_request"}
 
 

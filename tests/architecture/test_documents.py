@@ -64,12 +64,20 @@ def test_the_program_has_each_command_and_option_that_the_documents_use() -> Non
     assert [line for line in lines if has_unknown_word(line.split())] == []
 
 
+def find_picked_blocks() -> set[tuple[str, str]]:
+    """Return the blocks of commands that the tests take from the documents, each with the path of its page."""
+    tests = "\n".join(path.read_text() for path in ROOT.glob("tests/**/*.py") if path.name != "pages.py")
+    picked = set()
+    for name, start in re.findall(r'pages\.([A-Z_]+)\.find\("(.+?)"\)', tests):
+        page = getattr(pages, name)
+        picked.add((page.path, page.find(start.replace("\\n", "\n"))))
+    return picked
+
+
 def test_each_block_of_commands_in_the_readme_and_the_guides_is_run_by_a_test() -> None:
     """The exceptions are the test commands themselves."""
-    tests = "\n".join(path.read_text() for path in ROOT.glob("tests/**/*.py") if path.name != "pages.py")
-    picks = [(getattr(pages, name), start) for name, start in re.findall(r'pages\.([A-Z_]+)\.find\("(.+?)"\)', tests)]
-    picked = {(page.path, page.find(start.replace("\\n", "\n"))) for page, start in picks}
+    picked = find_picked_blocks()
     guides = [pages.README, *(pages.Page(str(path.relative_to(ROOT))) for path in ROOT.glob("docs/guides/*.md"))]
     blocks = {(page.path, block) for page in guides for block in page.list_blocks()}
     assert len(blocks) > 40
-    assert {one for one in blocks - picked if not one[1].startswith("dist/")} == set()
+    assert {(path, block) for path, block in blocks - picked if not block.startswith("dist/")} == set()

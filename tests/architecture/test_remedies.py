@@ -40,15 +40,15 @@ WITHOUT_TRIAL = {
 
 def find_tried_faults() -> set[str]:
     """Return the codes in the markers of all tests."""
-    sources = [path.read_text() for path in ROOT.rglob("test_*.py")]
-    trees = [ast.parse(source) for source in sources if "mark.cures" in source]
-    marks = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Call)]
-    return {
-        str(ast.literal_eval(code))
-        for mark in marks
-        if ast.unparse(mark.func) == "pytest.mark.cures"
-        for code in mark.args
-    }
+    codes = set()
+    for path in ROOT.rglob("test_*.py"):
+        source = path.read_text()
+        if "mark.cures" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "pytest.mark.cures":
+                codes.update(str(ast.literal_eval(code)) for code in node.args)
+    return codes
 
 
 def test_each_remedy_was_followed_or_has_a_reason() -> None:
