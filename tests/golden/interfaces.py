@@ -103,10 +103,12 @@ class _Choice(str):
 
 def _make_answer(kind: Any) -> Any:
     """Return JSON for a type of wesher/admin/control/answers.py, without a null or an empty list."""
-    origin, arguments = get_origin(kind), get_args(kind)
     if is_dataclass(kind):
         hints = get_type_hints(kind, include_extras=True)
         return {field.name.rstrip("_"): _make_answer(hints[field.name]) for field in fields(kind)}
+
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin is Annotated:
         return 1 if arguments[0] is int else _TEXT
     if origin in (Union, UnionType):
@@ -174,11 +176,14 @@ def _list_fields(value: Any, path: str = "") -> Iterator[str]:
     """Yield the path of each field, as jq writes it, with its type or with each of its possible values."""
     match value:
         case dict():
-            yield from (line for name, field in value.items() for line in _list_fields(field, f"{path}.{name}"))
+            for name, field in value.items():
+                yield from _list_fields(field, f"{path}.{name}")
         case [_, *_]:
-            yield from (line for item in value for line in _list_fields(item, f"{path}[]"))
+            for item in value:
+                yield from _list_fields(item, f"{path}[]")
         case _Choice():
-            yield from (f'{path} "{one}"' for one in value.values)
+            for choice in value.values:
+                yield f'{path} "{choice}"'
         case _:
             yield f"{path} {_JSON_TYPES[type(value)]}"
 
@@ -201,7 +206,9 @@ def list_metrics() -> Iterator[str]:
     """Yield each metric with its labels and its type."""
     for family in sample_metrics():
         assert family.samples, f"{family.name} has no sample, so its labels are unknown"
-        yield from (f"{one.name}{{{','.join(sorted(one.labels))}}} {family.type}" for one in family.samples)
+        for sample in family.samples:
+            labels = ",".join(sorted(sample.labels))
+            yield f"{sample.name}{{{labels}}} {family.type}"
 
 
 def list_sent_faults() -> Iterator[str]:
@@ -220,8 +227,8 @@ LISTS: Final[dict[str, Callable[[], Iterator[str]]]] = {
 
 
 def main() -> None:
-    tokens = {name: one.write(one.value).decode() for name, one in TOKENS.items()}
-    wire = {name: one.write(one.value).hex() for name, one in WIRE.items()}
+    tokens = {name: example.write(example.value).decode() for name, example in TOKENS.items()}
+    wire = {name: example.write(example.value).hex() for name, example in WIRE.items()}
     files = {name: "\n".join(sorted({*list_lines()})) for name, list_lines in LISTS.items()} | {
         "tokens.json": json.dumps(tokens, indent=2),
         "state.json": STATE.write(STATE.value).decode(),

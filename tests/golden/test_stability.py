@@ -83,7 +83,11 @@ def test_a_mesh_file_stays_valid_and_its_assertions_hold(recording: Path) -> Non
 def test_every_key_of_the_mesh_file_has_an_example() -> None:
     """Settings need none, because they are recorded as options."""
     files = [tomllib.loads(path.read_text()) for path in Path(__file__).parent.glob("*/mesh.toml")]
-    used = {key for file in files for table in (file, *file.values()) if isinstance(table, dict) for key in table}
+    used = set()
+    for file in files:
+        for table in (file, *file.values()):
+            if isinstance(table, dict):
+                used.update(table.keys())
     assert {*HEAD_KEYS, *LOGIN_KEYS, *SERVING_KEYS, *GUEST_KEYS} - used == set()
 
 
