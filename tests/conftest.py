@@ -36,8 +36,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_pycollect_makeitem() -> Generator[None, object, object]:
     """Make it an error in its file if a test belongs to no part of CI, since nothing would ever run it."""
     made = yield
-    for item in made if isinstance(made, list) else ():
-        if len(parts := find_parts(item.path, get_level(item))) != 1:
+    if not isinstance(made, list):
+        return made
+
+    for item in made:
+        parts = find_parts(item.path, get_level(item))
+        if len(parts) != 1:
             raise pytest.Collector.CollectError(
                 f"{item.name} belongs to {len(parts)} parts of CI; see tests/levels.py and tests/ci/parts.py"
             )

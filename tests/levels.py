@@ -54,4 +54,5 @@ def may_have_quick_tests(path: Path) -> bool:
     to be in the test's own file."""
     if DIRECTORIES.get(get_directory(path), "quick") == "quick":  # in an unknown one, a stray test must be noticed
         return True
-    return any(b"mark.quick" in file.read_bytes() for file in (path.rglob("test_*.py") if path.is_dir() else [path]))
+    files = path.rglob("test_*.py") if path.is_dir() else [path]
+    return any(b"mark.quick" in file.read_bytes() for file in files)

@@ -27,6 +27,7 @@ def main() -> int:
     parser.add_argument("--list", action="store_true", help="only print the names of the parts")
     parser.add_argument("--again", action="store_true", help="also run the parts of a group that have passed")
     options = parser.parse_intermixed_args()
+
     for name in options.names:
         if name not in PARTS and name not in GROUPS:
             parser.error(f"there is no part or group called {name!r}. {choices}")
@@ -34,6 +35,7 @@ def main() -> int:
     if options.list:
         print(*parts, sep="\n")
         return 0
+
     if os.geteuid() != 0:
         parser.error("the tests create namespaces and boot machines, so run this with sudo")
     if not (CHECKOUT / ".git").exists():

@@ -16,7 +16,9 @@ def run_parts(parts: Mapping[str, Part], resumable: Collection[str], checkout: P
     """Return whether all parts pass. One that fails doesn't stop the others, and a `resumable` one is skipped if it
     has passed with the same files in the checkout. Raises CalledProcessError if that isn't a git work tree."""
     cache.mkdir(parents=True, exist_ok=True)
-    summary, failed = [], []
+    summary = []
+    failed = []
+
     for name, part in parts.items():
         files = _hash_files(checkout)
         record = cache / f"{files}.{name}"
@@ -32,8 +34,10 @@ def run_parts(parts: Mapping[str, Part], resumable: Collection[str], checkout: P
                 failed.append(name)
             elif _hash_files(checkout) == files:  # or the result might be that of other code
                 record.touch()
+
         print(f".ci/run: {name} {outcome}", flush=True)
         summary.append(f"{name:14}{outcome}")
+
     print("", *summary, sep="\n")
     if failed:
         print(f"To repeat what failed, run: sudo .ci/run {' '.join(failed)}")

@@ -36,8 +36,10 @@ class Helper:
     def __init__(self, pinned: Pinned = PINNED, private_gossip_key: bytes = b"") -> None:
         self.pinned = pinned
         self.machine = FakeMachine()
-        self.kernel, self.device = self.machine.kernel, self.machine.device
-        self.link, self.hosts = self.machine.link, self.machine.hosts
+        self.kernel = self.machine.kernel
+        self.device = self.machine.device
+        self.link = self.machine.link
+        self.hosts = self.machine.hosts
         self.requests: list[tuple[Op, tuple[Any, ...]]] = []
         self._private_gossip_key = private_gossip_key
         self.restart()

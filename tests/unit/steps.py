@@ -22,7 +22,8 @@ class Steps:
 @contextmanager
 def counting_steps() -> Iterator[Steps]:
     """Count the lines, calls and returns that this thread runs during the block."""
-    steps, former = Steps(), sys.gettrace()
+    steps = Steps()
+    former = sys.gettrace()
     gc.disable()  # a collection would add the steps of finalizers, and of Hypothesis's callback
     sys.settrace(steps.trace)
     try:
