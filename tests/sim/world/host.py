@@ -67,14 +67,15 @@ class Host:
         self.on_addresses_changed()
 
     def power_off(self) -> None:
-        self.is_on, self._flows = False, Conntrack(self.internet.clock)
+        self.is_on = False
+        self._flows = Conntrack(self.internet.clock)
 
     # --- what the kernel tells the agent
 
     def list_interfaces(self) -> list[InterfaceAddress]:
         return [
-            InterfaceAddress("eth0", own, 24 if version == 4 else 64, index=ETHERNET_INDEX * (version == 6))
-            for version, own in self.addresses.items()
+            InterfaceAddress("eth0", ip, 24 if version == 4 else 64, index=ETHERNET_INDEX * (version == 6))
+            for version, ip in self.addresses.items()
         ]
 
     def has_address(self, ip: Address) -> bool:
@@ -94,9 +95,9 @@ class Host:
                 return None
         return self.addresses.get(to.version)
 
-    def send_into_tunnel(self, to: Address, own: Address) -> bool:
+    def send_into_tunnel(self, to: Address, own_addr: Address) -> bool:
         """Stand in for the function of this name in wesher/agent/tunnels/first_packets.py."""
-        return self.find_source(to) == own and self.send("udp", 40_000, Endpoint(to, DISCARD_PORT), b"")
+        return self.find_source(to) == own_addr and self.send("udp", 40_000, Endpoint(to, DISCARD_PORT), b"")
 
     # --- packets
 
@@ -112,7 +113,8 @@ class Host:
         return True
 
     def _route(self, packet: Packet) -> None:
-        tunnels, to = self.get_tunnels(), packet.to.ip
+        tunnels = self.get_tunnels()
+        to = packet.to.ip
         if self.has_address(to):
             self.internet.clock.after(0.0, partial(self.receive, packet, 1))
         elif tunnels is not None and self.find_source(to) == tunnels[1].address:
@@ -266,8 +268,8 @@ class Sockets(Ports):
     def has_address(self, ip: Address) -> bool:
         return self.host.has_address(ip)
 
-    def send_into_tunnel(self, to: Address, own: Address) -> bool:
-        return self.host.send_into_tunnel(to, own)
+    def send_into_tunnel(self, to: Address, own_addr: Address) -> bool:
+        return self.host.send_into_tunnel(to, own_addr)
 
     def connect_on_loopback(self, port: int) -> _LoopbackSocket:
         local = Endpoint(LOOPBACK, next(self._source_ports))
@@ -301,7 +303,9 @@ class _LoopbackSocket(WithBatches):
         return self.waiting.popleft(), [], 0, None
 
     def sendmsg(self, parts: list[bytes], ancillary: Any) -> None:
-        for data in () if self.sockets.loop.is_dead else parts:
+        if self.sockets.loop.is_dead:
+            return
+        for data in parts:
             self.sockets.host.send("udp", self.local.port, self.remote, data)
 
     def close(self) -> None:
@@ -351,9 +355,11 @@ class _UdpSocket(UdpSocket):
         return data, [info], 0, (str(packet.source.ip), packet.source.port)
 
     def sendmsg(self, parts: list[bytes], choice: list[Any], flags: int, to: tuple[str, int]) -> None:
-        choice = [one for one in choice if one[0] != socket.SOL_UDP]
+        choice = [option for option in choice if option[0] != socket.SOL_UDP]
         sources = [address(info[4:8] if level == socket.IPPROTO_IP else info[:16]) for level, _, info in choice]
         destination = Endpoint(address(to[0]), to[1])
-        for data in () if self._ports.loop.is_dead else parts:
+        if self._ports.loop.is_dead:
+            return
+        for data in parts:
             if not self._ports.host.send("udp", PORT, destination, data, *sources):
                 raise OSError(errno.ENETUNREACH, "Network is unreachable")

@@ -43,7 +43,12 @@ class Packet(NamedTuple):
     @property
     def size(self) -> int:
         """The length in bytes. A segment counts as much as a ping, and an ICMP error is about an empty datagram."""
-        payload = len(self.payload) if self.protocol == "udp" else 28 if isinstance(self.payload, str) else 56
+        if self.protocol == "udp":
+            payload = len(self.payload)
+        elif isinstance(self.payload, str):
+            payload = 28
+        else:
+            payload = 56
         return getattr(self.payload, "size", 0) or (20 if self.to.ip.version == 4 else 40) + 8 + payload
 
 
@@ -179,7 +184,8 @@ class Site:
         if host.site is not None:
             host.site.hosts.remove(host)
         taken = {other.number for other in self.hosts}
-        host.site, host.number = self, next(free for free in count(number) if free not in taken)
+        host.site = self
+        host.number = next(free for free in count(number) if free not in taken)
         self.hosts.append(host)
         host.configure()
 
@@ -195,7 +201,9 @@ class Site:
         """Return whether different hosts on the Internet see a UDP socket of this site at different ports. Besides a
         symmetric NAT, that happens to any router that has found the usual port taken for only some of them."""
         sockets = [self._flows.list_flows("udp", Endpoint(host.addresses[4], port)) for host in self.hosts]
-        return self.is_symmetric or any(len({one.outer for one in flows if one.is_answered}) > 1 for flows in sockets)
+        return self.is_symmetric or any(
+            len({flow.outer for flow in flows if flow.is_answered}) > 1 for flows in sockets
+        )
 
     def find_host(self, address: Address) -> Host | None:
         return next((host for host in self.hosts if host.addresses.get(address.version) == address), None)
@@ -278,7 +286,7 @@ class Internet:
 
     def take_site_number(self) -> int:
         """Return a 16-bit number that no site has had. Packets take numbers too, so a long day runs past that range."""
-        number = next(one & 0xFFFF for one in self._numbers if one & 0xFFFF not in self._site_numbers)
+        number = next(candidate & 0xFFFF for candidate in self._numbers if candidate & 0xFFFF not in self._site_numbers)
         self._site_numbers.add(number)
         return number
 

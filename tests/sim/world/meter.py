@@ -36,30 +36,51 @@ SETTLE_S: Final = UNTIL_IDLE_S
 
 def weigh(internet: Internet, packet: Packet) -> tuple[str, list[int]]:
     """Return the kind of a packet, and the sizes of the IP packets that it stands for."""
-    header, payload = _IP_HEADER_BYTES[packet.to.ip.version], packet.payload
+    header = _IP_HEADER_BYTES[packet.to.ip.version]
+    payload = packet.payload
     if packet.protocol == "icmp":
         return "ICMP", [header + _ICMP_ERROR_BYTES]
     if not isinstance(payload, bytes):
-        event = getattr(payload, "event", None)
-        size, header = len(event.data) if isinstance(event, StreamData) else 0, header + _TCP_HEADER_BYTES
-        segments = [min(_MAX_SEGMENT_BYTES, size - at) for at in range(0, size or 1, _MAX_SEGMENT_BYTES)]
-        return "streams", [header + segment for segment in segments] + [header] * len(segments) * (event is not None)
+        return "streams", _weigh_stream(payload, header + _TCP_HEADER_BYTES)
+
     header += _UDP_HEADER_BYTES
     if payload[:4] in _HANDSHAKE_TYPES:
         return "handshakes", [header + len(payload)]
     if payload[:4] != _DATA_TYPE:
         return "gossip" if payload else "keepalives", [header + len(payload)]
+
     inner = internet.sealed.get(int.from_bytes(payload[8:16], "little"))
-    kind, sizes = ("WireGuard's keepalives", [0]) if inner is None else weigh(internet, inner)
-    if inner is not None and kind not in ("keepalives", "ICMP"):
-        is_relayed = isinstance(inner.payload, bytes) and inner.payload[:4] in (*_HANDSHAKE_TYPES, _DATA_TYPE)
-        kind = f"{kind.removesuffix(', tunnelled')}, {'relayed' if is_relayed else 'tunnelled'}"
+    kind, sizes = _weigh_sealed(internet, inner)
     return kind, [header + _WIREGUARD_OVERHEAD_BYTES + 16 * ceil(size / 16) for size in sizes]
+
+
+def _weigh_stream(payload: object, header: int) -> list[int]:
+    """Return the sizes of the segments for a TCP payload and of their acks. `header` is that of IP and TCP together."""
+    event = getattr(payload, "event", None)
+    size = len(event.data) if isinstance(event, StreamData) else 0
+    segments = [min(_MAX_SEGMENT_BYTES, size - at) for at in range(0, size or 1, _MAX_SEGMENT_BYTES)]
+    sizes = [header + segment for segment in segments]
+    if event is not None:  # a SYN has no event, and no ack of its own
+        sizes += [header] * len(segments)
+    return sizes
+
+
+def _weigh_sealed(internet: Internet, inner: Packet | None) -> tuple[str, list[int]]:
+    """Return the kind and the sizes of what a data message of WireGuard carries, which is None for a keepalive."""
+    if inner is None:
+        return "WireGuard's keepalives", [0]
+    kind, sizes = weigh(internet, inner)
+    if kind not in ("keepalives", "ICMP"):
+        is_relayed = isinstance(inner.payload, bytes) and inner.payload[:4] in (*_HANDSHAKE_TYPES, _DATA_TYPE)
+        way = "relayed" if is_relayed else "tunnelled"
+        kind = f"{kind.removesuffix(', tunnelled')}, {way}"
+    return kind, sizes
 
 
 def measure(world: World, computers: list[Computer], seconds: float) -> dict[str, float]:
     """Run the world, and return the mean traffic of `computers` in MB per hour, by kind of packet."""
-    hosts, total = {computer.host for computer in computers}, Counter[str]()
+    hosts = {computer.host for computer in computers}
+    total = Counter[str]()
 
     def count(host: Host, packet: Packet) -> None:
         if host in hosts:

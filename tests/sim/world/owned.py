@@ -56,7 +56,7 @@ class OwnedWorld(World):
         self.cluster.publish(member, statement)
 
     def _list_logins(self) -> list[Computer]:
-        return [one for one in self.running if one not in self.instances and _is_approved(one)]
+        return [computer for computer in self.running if computer not in self.instances and _is_approved(computer)]
 
     def launch(self, name: str = "") -> Computer:
         """Start an instance that admits itself with the token."""
@@ -79,7 +79,7 @@ class OwnedWorld(World):
 
     def draw_computer(self, name: str = "") -> Computer:
         computer = super().draw_computer(name)
-        computer.accepted = next((one.accepted for one in self.computers if one.accepted), ())
+        computer.accepted = next((other.accepted for other in self.computers if other.accepted), ())
         return computer
 
     def draw_site(self) -> tuple[Kind, tuple[int, ...]]:
@@ -90,8 +90,12 @@ class OwnedWorld(World):
 
     def list_dispensable(self) -> list[Computer]:
         """Return the computers that the mesh can do without, and that no event is using."""
-        needed = {self.hub, self.busy, *(one for pair in self.blocked for one in pair)}
-        return [one for one in self.computers if one not in needed and not one.routes and len(self.computers) > 3]
+        needed = {self.hub, self.busy, *(computer for pair in self.blocked for computer in pair)}
+        return [
+            computer
+            for computer in self.computers
+            if computer not in needed and not computer.routes and len(self.computers) > 3
+        ]
 
     def change(self) -> None:
         """Make one of the CHANGES."""
@@ -116,10 +120,12 @@ class OwnedWorld(World):
 
     def _list_leftovers(self) -> Iterator[str]:
         """Yield what remains of revoked nodes. Only while the hub runs is there a path for all news."""
-        for revoked in self.revoked if self.hub.host.is_on else ():
-            for one in self.running:
-                if one.helper is None or revoked.node_key in one.helper.device.peers:
-                    yield f"{one.name} has a tunnel to {revoked.name}"
+        if not self.hub.host.is_on:
+            return
+        for revoked in self.revoked:
+            for computer in self.running:
+                if computer.helper is None or revoked.node_key in computer.helper.device.peers:
+                    yield f"{computer.name} has a tunnel to {revoked.name}"
             if revoked.host.is_on and _REVOKED.isdisjoint(revoked.list_problems()):
                 yield f"{revoked.name} reports {revoked.list_problems()}"
 
@@ -128,7 +134,9 @@ class OwnedWorld(World):
         # A node that nobody can tell its public address may advertise a stale one, which looks like a closed port.
         is_port_blamed = not all(map(self._can_learn_address, self.computers))
         for computer in self.computers:
-            for line in () if computer.list_problems() else computer.check_status():  # problems are judged above
+            if computer.list_problems():  # problems are judged above
+                continue
+            for line in computer.check_status():
                 if not (is_port_blamed and "open its gossip port" in line):
                     yield f"{computer.name} reports: {line}"
 
@@ -156,11 +164,15 @@ def revoke_a_node(world: OwnedWorld) -> None:
 
 def readmit_a_node(world: OwnedWorld) -> None:
     """A revoked machine is wiped, and joins under its old name with a new key."""
-    old = world.rng.choice([one for one in world.revoked if one.host.is_on and not one.name.startswith(PREFIX)])
+    old = world.rng.choice(_list_readmittable(world))
     old.power_off()
     computer = world.draw_computer(old.name)
     world.join(computer)
     world.sign(computer.get_certificate(world.owner))
+
+
+def _list_readmittable(world: OwnedWorld) -> list[Computer]:
+    return [computer for computer in world.revoked if computer.host.is_on and not computer.name.startswith(PREFIX)]
 
 
 def scale_out(world: OwnedWorld) -> None:
@@ -169,7 +181,7 @@ def scale_out(world: OwnedWorld) -> None:
 
 
 def scale_in(world: OwnedWorld) -> Computer:
-    instance = world.rng.choice([one for one in world.list_dispensable() if one in world.instances])
+    instance = world.rng.choice([computer for computer in world.list_dispensable() if computer in world.instances])
     world.terminate(instance)
     return instance
 
@@ -193,15 +205,13 @@ def _has_room(world: OwnedWorld) -> bool:
 
 
 def _can_end_an_instance(world: OwnedWorld) -> bool:
-    return any(one in world.instances for one in world.list_dispensable())
+    return any(computer in world.instances for computer in world.list_dispensable())
 
 
 CHANGES: Final[dict[Callable[[OwnedWorld], object], Callable[[OwnedWorld], bool]]] = {
     approve_a_newcomer: _has_room,
     revoke_a_node: lambda world: bool(world.list_dispensable()),
-    readmit_a_node: lambda world: (
-        _has_room(world) and any(one.host.is_on and not one.name.startswith(PREFIX) for one in world.revoked)
-    ),
+    readmit_a_node: lambda world: _has_room(world) and bool(_list_readmittable(world)),
     scale_out: _has_room,
     scale_in: _can_end_an_instance,
     replace_an_instance: _can_end_an_instance,

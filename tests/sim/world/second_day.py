@@ -69,6 +69,7 @@ class World:
         self._routers_and_users = Random(f"routers and users of {cluster.underlay.seed}")
         self._hotels = Random(f"hotels of {cluster.underlay.seed}")
         self._quiet_spells = Random(f"quiet spells of {cluster.underlay.seed}")
+
         self.internet = Internet(cluster.underlay)
         self.computers: list[Computer] = []
         self.sites: list[Site] = []
@@ -77,6 +78,7 @@ class World:
         self.has_dns_name = has_dns_name
         self.has_narrow_line = False
         self.knows_public_ipv4 = has_dns_name
+
         site = self.add_site(kind, versions)
         self.hub = self.add_computer(site)
         site.server = self.hub.host if kind is Kind.HOME else None
@@ -109,10 +111,14 @@ class World:
         """Return the kind and the IP versions of a site from which the hub can be reached."""
         kind = self.rng.choice([Kind.PUBLIC, Kind.CLOUD, Kind.HOME, Kind.HOME])
         has_ipv6_hub = any(address.version == 6 for address in self.list_hub_addresses())
-        return kind, self.rng.choice([(4,), (4,), (4, 6), *[(6,)] * has_ipv6_hub])
+        choices: list[tuple[int, ...]] = [(4,), (4,), (4, 6)]
+        if has_ipv6_hub:
+            choices.append((6,))
+        return kind, self.rng.choice(choices)
 
     def add_site(self, kind: Kind, versions: tuple[int, ...]) -> Site:
-        has_hairpin, is_symmetric = self.rng.random() < 0.5, self.rng.random() < 0.3
+        has_hairpin = self.rng.random() < 0.5
+        is_symmetric = self.rng.random() < 0.3
         site = Site(
             self.internet, kind, versions, has_hairpin and kind is not Kind.PUBLIC, is_symmetric and kind is Kind.HOME
         )
@@ -133,7 +139,10 @@ class World:
         computer = self.cluster.add(name or f"n{len(self.cluster.machines) + 1}", make=partial(Computer, host=host))
         assert isinstance(computer, Computer)
         self.computers.append(computer)
-        layout = ("two units" if computer.split else "one command") + ", with a firewall" * has_firewall
+
+        layout = "two units" if computer.split else "one command"
+        if has_firewall:
+            layout += ", with a firewall"
         self.cluster.report(f"{computer.name} is at site {self.sites.index(site) + 1}: {describe(host)}, {layout}")
         return computer
 
@@ -142,7 +151,8 @@ class World:
         for computer in self.computers:
             if computer in gateways:
                 self.cluster.report(f"{computer.name} is a gateway")
-                computer.routes, computer.host.subnets = [Route(OFFICE)], [OFFICE]
+                computer.routes = [Route(OFFICE)]
+                computer.host.subnets = [OFFICE]
             elif gateways:
                 computer.accepted = [AcceptedSubnet(OFFICE)]
 
@@ -164,15 +174,17 @@ class World:
         """Start a computer with a token of the hub, or with --join."""
         host = computer.host
         addresses = [self.hub.host.addresses[4]] if host.site is self.hub.host.site else self.list_hub_addresses()
-        address = next(one for one in addresses if one.version in host.addresses)
-        computer.contacts = [DNS_NAME] * self.has_dns_name
+        address = next(candidate for candidate in addresses if candidate.version in host.addresses)
+        computer.contacts = [DNS_NAME] if self.has_dns_name else []
         self.knows_public_ipv4 |= address.version == 4 and not address.is_private
         self.knows_public_ipv4 |= not self.hub.host.addresses[4].is_private
+
         if self.rng.random() < 0.6:
             self.cluster.report(f"{computer.name} joins {address} with a token, and has --join {computer.contacts}")
             computer.take_token(self.hub.name, address)
         else:
-            computer.contacts += [str(address)] * (not self.has_dns_name or address.is_private)
+            if not self.has_dns_name or address.is_private:
+                computer.contacts = [*computer.contacts, str(address)]
             self.cluster.report(f"{computer.name} has --join {computer.contacts}")
         computer.power_on()
 
@@ -182,10 +194,10 @@ class World:
     def running(self) -> list[Computer]:
         return [computer for computer in self.computers if computer.host.is_on]
 
-    def is_direct(self, one: Computer, other: Computer) -> bool:
-        """Return whether `one` can open a tunnel to `other` without a relay."""
-        is_known = one.host.site is other.host.site or self._can_learn_address(other)
-        return is_known and can_open(one.host, other.host) and {one, other} not in map(set, self.blocked)
+    def is_direct(self, source: Computer, to: Computer) -> bool:
+        """Return whether `source` can open a tunnel to `to` without a relay."""
+        is_known = source.host.site is to.host.site or self._can_learn_address(to)
+        return is_known and can_open(source.host, to.host) and {source, to} not in map(set, self.blocked)
 
     def _can_learn_address(self, computer: Computer) -> bool:
         """A cloud without hairpinning keeps the hub from telling its neighbours their public addresses."""
@@ -193,42 +205,50 @@ class World:
         assert site is not None
         return computer is self.hub or site is not self.hub.host.site or site.kind is Kind.PUBLIC or site.has_hairpin
 
-    def has_path(self, one: Computer, other: Computer) -> bool:
-        servers = [server for server in self.running if is_public(server) and server not in (one, other)]
-        is_relayed = any(self.is_direct(one, server) and self.is_direct(other, server) for server in servers)
-        return is_relayed or self.is_direct(one, other) or self.is_direct(other, one)
+    def has_path(self, first: Computer, second: Computer) -> bool:
+        servers = [server for server in self.running if is_public(server) and server not in (first, second)]
+        is_relayed = any(self.is_direct(first, server) and self.is_direct(second, server) for server in servers)
+        return is_relayed or self.is_direct(first, second) or self.is_direct(second, first)
 
-    def can_punch(self, one: Computer, other: Computer) -> bool:
+    def can_punch(self, first: Computer, second: Computer) -> bool:
         """Return whether NAT traversal must succeed. It may in other cases too, such as behind a shared router."""
-        sites = [computer.host.site for computer in (one, other) if computer.host.site and not is_public(computer)]
+        sites = [computer.host.site for computer in (first, second) if computer.host.site and not is_public(computer)]
         if len(sites) < 2 or any(len(site.hosts) > 1 or site is self.hub.host.site for site in sites):
             return False
-        if all(6 in site.versions for site in sites):
+
+        first_site, second_site = sites
+        if 6 in first_site.versions and 6 in second_site.versions:
             return True
-        if any(site.versions != (4,) for site in sites):
+        if first_site.versions != (4,) or second_site.versions != (4,):
             return False
-        return not (any(site.varies_port(WIREGUARD_PORT) for site in sites) or all(site.is_open for site in sites))
+        if first_site.varies_port(WIREGUARD_PORT) or second_site.varies_port(WIREGUARD_PORT):
+            return False
+        return not (first_site.is_open and second_site.is_open)
 
     # --- the invariants
 
     def expect_healing(self) -> None:
         """Check that all pairs with a path can talk in time. Of each pair, the second end stays quiet until the first
         one has got through, because one packet from the right end repairs a tunnel."""
-        cluster, began_at = self.cluster, self.cluster.now
+        cluster = self.cluster
+        began_at = self.cluster.now
         limit_s = self.heal_after_clock_within_s if self._has_future_timestamp() else self.heal_within_s
         pairs = [self.rng.sample(pair, 2) for pair in combinations(self.running, 2) if self.has_path(*pair)]
-        waiting = [[_Ping(one, other), _Ping(other, one)] for one, other in pairs] + self._list_subnet_pings()
-        while waiting := [left for pings in waiting if (left := [ping for ping in pings if not ping.replies])]:
+        waiting = [[_Ping(first, second), _Ping(second, first)] for first, second in pairs]
+        waiting += self._list_subnet_pings()
+
+        while waiting := _drop_answered(waiting):
             if cluster.now >= began_at + limit_s:
                 raise Fault(f"{cluster.now:.3f}: not healed: {'; '.join(str(pings[0]) for pings in waiting)}")
             for pings in waiting:
                 pings[0].send()
             cluster.run(PING_INTERVAL_S / 2)
+
         cluster.report(f"healed after {cluster.now - began_at:.1f} s")
         cluster.recoveries.append((cluster.now - began_at, limit_s))
 
     def _has_future_timestamp(self) -> bool:
-        return any(one.ignores_handshakes_of(other) for one, other in permutations(self.running, 2))
+        return any(first.ignores_handshakes_of(second) for first, second in permutations(self.running, 2))
 
     def _list_subnet_pings(self) -> list[list[_Ping]]:
         gateways = [computer for computer in self.running if computer.routes]
@@ -237,9 +257,11 @@ class World:
 
     def expect_calm(self) -> None:
         """Check that a whole mesh settles: no problems, no needless relays, and then no lost pings."""
-        cluster, deadline = self.cluster, self.cluster.now + SETTLE_WITHIN_S
+        cluster = self.cluster
+        deadline = self.cluster.now + SETTLE_WITHIN_S
         if any(self.can_punch(*pair) for pair in self._once_blocked):
             deadline += PUNCH_REST_S  # the filter may have spoiled the only attempt of the round that could succeed
+
         pairs = list(permutations(self.computers, 2))
         calm_since = cluster.now
         while cluster.now < calm_since + HEAL_WITHIN_S:
@@ -248,6 +270,7 @@ class World:
             for ping in (*pings, *large.values()):
                 ping.send()
             cluster.run(self.ping_timeout_s + self.rng.uniform(0, 3))
+
             lost = (f"lost: {ping}" for ping in pings if not ping.replies)
             if complaints := [*lost, *self._list_blemishes(), *_list_size_blemishes(large)]:
                 calm_since = cluster.now
@@ -256,21 +279,22 @@ class World:
                     raise Fault(f"{cluster.now:.3f}: not calm: {'; '.join(complaints)}")
 
     def _list_blemishes(self) -> Iterator[str]:
-        for one, other in permutations(self.computers, 2):
-            has_direct_path = self.is_direct(one, other) or self.can_punch(one, other)
-            has_direct_path &= not (is_behind_narrow_line(one) or is_behind_narrow_line(other))
-            if not has_udp(one, other):
+        for source, to in permutations(self.computers, 2):
+            has_direct_path = self.is_direct(source, to) or self.can_punch(source, to)
+            has_direct_path &= not (is_behind_narrow_line(source) or is_behind_narrow_line(to))
+            if not has_udp(source, to):
                 continue
-            if one.describe_path(other) == "over TCP":
-                yield f"{one.name} reaches {other.name} over TCP, although UDP works"
-            elif has_direct_path and not one.describe_path(other).startswith("direct"):
-                yield f"{one.name} reaches {other.name} {one.describe_path(other)}, but has a direct path"
+            if source.describe_path(to) == "over TCP":
+                yield f"{source.name} reaches {to.name} over TCP, although UDP works"
+            elif has_direct_path and not source.describe_path(to).startswith("direct"):
+                yield f"{source.name} reaches {to.name} {source.describe_path(to)}, but has a direct path"
+
         site = self.hub.host.site
         assert site is not None
         # Without hairpinning, and with nobody outside, the hub's name really leads nowhere, and looks like a typo.
         is_one_site = all(computer.host.site is site for computer in self.computers)
         is_name_dead = site.kind is not Kind.PUBLIC and not site.has_hairpin and is_one_site
-        true_problems = [f"CONTACT_MISSING {DNS_NAME}"] * is_name_dead
+        true_problems = [f"CONTACT_MISSING {DNS_NAME}"] if is_name_dead else []
         for computer in self.computers:
             for problem in computer.list_problems():
                 if problem not in true_problems and not (self.has_narrow_line and problem.startswith(NO_WIDE_PATH)):
@@ -290,10 +314,11 @@ class World:
         Sometimes a quiet spell comes first, so that the event hits idle nodes."""
         if self._quiet_spells.random() < 0.3:
             self.cluster.run(UNTIL_IDLE_S)
-        rng, now = self._routers_and_users, self.cluster.underlay.now
-        for one, other in permutations([computer for computer in self.running if not is_public(computer)], 2):
+        rng = self._routers_and_users
+        now = self.cluster.underlay.now
+        for source, to in permutations([computer for computer in self.running if not is_public(computer)], 2):
             if rng.random() < 0.3:
-                Traffic(one, other, ends_at=now + rng.uniform(5, 60))
+                Traffic(source, to, ends_at=now + rng.uniform(5, 60))
         self.cluster.run(self.rng.uniform(2, 30))
 
     def wait(self) -> None:
@@ -314,23 +339,24 @@ class World:
     def cut(self, is_cut: Callable[[Host, Host, Packet], bool]) -> None:
         self.internet.is_cut = is_cut
 
-    def block(self, one: Computer, other: Computer, *, is_total: bool) -> None:
+    def block(self, first: Computer, second: Computer, *, is_total: bool) -> None:
         """Drop everything between two computers, or only WireGuard's packets."""
         self.cluster.report(
-            f"{'everything' if is_total else 'WireGuard'} between {one.name} and {other.name} is dropped"
+            f"{'everything' if is_total else 'WireGuard'} between {first.name} and {second.name} is dropped"
         )
-        self.blocked.append((one, other))
-        self._once_blocked.append((one, other))
+        self.blocked.append((first, second))
+        self._once_blocked.append((first, second))
 
         def is_cut(sender: Host, receiver: Host, packet: Packet) -> bool:
             is_tunnel = WIREGUARD_PORT in (packet.source.port, packet.to.port)
-            return {sender, receiver} == {one.host, other.host} and (is_total or is_tunnel)
+            return {sender, receiver} == {first.host, second.host} and (is_total or is_tunnel)
 
         self.cut(is_cut)
 
     def narrow(self, site: Site, line: Line) -> None:
         self.cluster.report(f"site {self.sites.index(site) + 1} has {line}")
-        site.line, self.has_narrow_line = line, True
+        site.line = line
+        self.has_narrow_line = True
 
     def mend(self) -> None:
         self.cluster.report("the network is whole again")
@@ -343,7 +369,9 @@ class _Ping:
 
     def __init__(self, source: Computer, to: Computer | None, *, is_full_sized: bool = False) -> None:
         self.replies = 0
-        self._source, self._to, self._is_full_sized = source, to, is_full_sized
+        self._source = source
+        self._to = to
+        self._is_full_sized = is_full_sized
 
     def send(self) -> None:
         source = self._source
@@ -357,18 +385,37 @@ class _Ping:
         self.replies += 1
 
     def __str__(self) -> str:
-        one, other = self._source, self._to
-        if other is None:
-            return f"{one.name} to the office"
-        return f"{one.name} ({one.describe_path(other)}) to {other.name} ({other.describe_path(one)})"
+        source = self._source
+        to = self._to
+        if to is None:
+            return f"{source.name} to the office"
+        return f"{source.name} ({source.describe_path(to)}) to {to.name} ({to.describe_path(source)})"
+
+
+def _drop_answered(groups: list[list[_Ping]]) -> list[list[_Ping]]:
+    """Return the groups without the pings that have a reply, and without the groups that this leaves empty."""
+    remaining = []
+    for pings in groups:
+        unanswered = [ping for ping in pings if not ping.replies]
+        if unanswered:
+            remaining.append(unanswered)
+    return remaining
 
 
 def _list_size_blemishes(pings: Mapping[Pair, _Ping]) -> Iterator[str]:
     """Yield where the reports of narrow paths disagree with these full-sized pings."""
-    reporters = {one for one, _ in pings if any(problem.startswith(NO_WIDE_PATH) for problem in one.list_problems())}
+    reporters = {source for source, _ in pings if _reports_narrow_path(source)}
     lost = {pair: ping for pair, ping in pings.items() if not ping.replies}
-    yield from (f"large packets are lost: {ping}" for pair, ping in lost.items() if reporters.isdisjoint(pair))
-    yield from sorted(f"{one.name} reports a narrow path in vain" for one in reporters - {one for one, _ in lost})
+    for pair, ping in lost.items():
+        if reporters.isdisjoint(pair):
+            yield f"large packets are lost: {ping}"
+
+    mistaken_reporters = reporters - {source for source, _ in lost}
+    yield from sorted(f"{computer.name} reports a narrow path in vain" for computer in mistaken_reporters)
+
+
+def _reports_narrow_path(computer: Computer) -> bool:
+    return any(problem.startswith(NO_WIDE_PATH) for problem in computer.list_problems())
 
 
 def is_behind_narrow_line(computer: Computer) -> bool:
@@ -383,9 +430,9 @@ def is_public(computer: Computer) -> bool:
     return computer.host.site is not None and bool(computer.host.site.list_public_addresses(computer.host))
 
 
-def has_udp(one: Computer, other: Computer) -> bool:
+def has_udp(first: Computer, second: Computer) -> bool:
     """Return whether no router between the two blocks UDP."""
-    sites = {computer.host.site for computer in (one, other)}
+    sites = {computer.host.site for computer in (first, second)}
     return len(sites) == 1 or not any(site is not None and site.blocks_udp for site in sites)
 
 
@@ -479,7 +526,7 @@ def get_new_address(world: World, computer: Computer) -> None:
 
 
 def be_partitioned(world: World, computer: Computer) -> None:
-    side = {computer.host, *(one.host for one in world.computers if world.rng.random() < 0.3)}
+    side = {computer.host, *(other.host for other in world.computers if world.rng.random() < 0.3)}
     world.cut(lambda sender, receiver, _: (sender in side) != (receiver in side))
     world.wait()
     world.mend()
@@ -487,7 +534,7 @@ def be_partitioned(world: World, computer: Computer) -> None:
 
 def be_filtered(world: World, computer: Computer) -> None:
     """A firewall drops everything between the computer and another one, or only WireGuard's packets."""
-    other = world.rng.choice([one for one in world.computers if one not in (computer, world.hub)])
+    other = world.rng.choice([candidate for candidate in world.computers if candidate not in (computer, world.hub)])
     world.block(computer, other, is_total=world.rng.random() < 0.5)
     world.expect_healing()
     world.wait()
@@ -530,7 +577,8 @@ def step_clock_back(world: World, computer: Computer) -> None:
 
 def restore_snapshot(world: World, computer: Computer) -> None:
     """The state file and the clock return to an earlier moment."""
-    content, taken_at = computer.disk.content, world.cluster.now
+    content = computer.disk.content
+    taken_at = world.cluster.now
     world.cluster.run(REJECT_AFTER_TIME_S)
     world.expect_healing()
     computer.power_off()
@@ -576,7 +624,9 @@ EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer]
 
 def draw_event(world: World) -> tuple[Callable[[World, Computer], None], Computer]:
     """Return an event and the computer that it hits, which is the hub twice as often as any other."""
-    choices = [(event, one) for event, can_hit in EVENTS.items() for one in world.computers if can_hit(world, one)]
+    choices = []
+    for event, can_hit in EVENTS.items():
+        choices += [(event, computer) for computer in world.computers if can_hit(world, computer)]
     event, computer = world.rng.choice([*choices, *(choice for choice in choices if choice[1] is world.hub)])
     world.cluster.report(f"{computer.name}: {event.__name__.replace('_', ' ')}")
     return event, computer

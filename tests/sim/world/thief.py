@@ -45,7 +45,8 @@ class Proxy(Host):
         super().__init__(world.internet, has_firewall=False)
         Site(world.internet, Kind.PUBLIC, (4, 6)).plug_in(self, 10)
         self.address = self.addresses[target.version]
-        self._target, self._protocols = Endpoint(target, PORT), protocols
+        self._target = Endpoint(target, PORT)
+        self._protocols = protocols
         self._ports: dict[Endpoint, int] = {}
         self._clients: dict[int, Endpoint] = {}
         self._free_ports = count(20_000)
@@ -85,33 +86,45 @@ class Thief:
     """The thief of the running computer `stolen`, who lies to `victim` about the other members."""
 
     def __init__(self, world: World, stolen: Computer, victim: Computer, tactics: Tactics) -> None:
-        honest = [one for one in world.computers if one not in (stolen, victim)]
+        honest = [computer for computer in world.computers if computer not in (stolen, victim)]
         assert stolen.agent is not None
         assert stolen.life is not None
-        self._cluster, self._stolen, self._victim = world.cluster, stolen, victim
-        self._core, self._loop = stolen.agent.core, stolen.life.loop
+        self._cluster = world.cluster
+        self._stolen = stolen
+        self._victim = victim
+        self._core = stolen.agent.core
+        self._loop = stolen.life.loop
         self._rng = Random(f"thief of {world.cluster.underlay.seed}")
-        self._honest = [one.node.me for one in honest if one.node is not None]
-        self._doors = [at for one in honest for at in _list_public_addresses(one)]
-        self._proxies = {
-            one.name: Proxy(world, (_list_public_addresses(one) or self._doors)[0], tactics.forwarded) for one in honest
-        }
         self._tactics = tactics
+
+        self._honest = [computer.node.me for computer in honest if computer.node is not None]
+        self._doors: list[Address] = []
+        for computer in honest:
+            self._doors += _list_public_addresses(computer)
+        self._proxies: dict[str, Proxy] = {}
+        for computer in honest:
+            targets = _list_public_addresses(computer) or self._doors
+            self._proxies[computer.name] = Proxy(world, targets[0], tactics.forwarded)
+
         world.cluster.report(str(tactics))
+        self._take_over_agent()
+        self._act()
+
+    def _take_over_agent(self) -> None:
+        """Make the stolen agent deaf to statements and to news of the honest members, and let its push/pulls lie."""
         membership = self._core.node._membership
         believe = membership.on_message
 
         def believe_only_the_victim(
             message: Alive | Suspect | Dead, now: float, source: Endpoint | None = None
         ) -> None:
-            if message.node in (stolen.name, victim.name):  # the rest is an echo of his lies
+            if message.node in (self._stolen.name, self._victim.name):  # the rest is an echo of his lies
                 believe(message, now, source)
 
         membership.on_message = believe_only_the_victim  # type: ignore[method-assign]
         membership.on_forget_message = lambda *_: None  # type: ignore[method-assign]
         self._core.local_node.ownership.merge = lambda _: False  # type: ignore[method-assign, assignment]
         self._core.node._outbox.encode_push_pull = self._forge_push_pull  # type: ignore[method-assign]
-        self._act()
 
     def _act(self) -> None:
         self._loop.call_soon(self._send_lies)
@@ -127,13 +140,15 @@ class Thief:
         lies = self._make_up_lies()
         states = [self._core.node.me, *(_as_member(lie) for lie in lies if not isinstance(lie, ForgetMessage))]
         forgets = [lie for lie in lies if isinstance(lie, ForgetMessage)]
-        return encode(PushPull(join, tuple(one.as_push_pull_entry() for one in states), encode_extensions(forgets)))
+        entries = tuple(member.as_push_pull_entry() for member in states)
+        return encode(PushPull(join, entries, encode_extensions(forgets)))
 
     def _make_up_lies(self) -> list[Lie]:
         """Return one kind of lie, about all honest members or about some."""
-        lie, incarnation = self._rng.choice(self._tactics.lies), int(self._stolen.calendar()) + self._tactics.lead_s
+        tell = self._rng.choice(self._tactics.lies)
+        incarnation = int(self._stolen.calendar()) + self._tactics.lead_s
         members = self._rng.sample(self._honest, self._rng.choice([len(self._honest), 1]))
-        return [one for member in members for one in lie(self, replace(member, incarnation=incarnation))]
+        return [lie for member in members for lie in tell(self, replace(member, incarnation=incarnation))]
 
     # --- the lies, each about a member that comes with an incarnation above its own
 
@@ -157,7 +172,8 @@ class Thief:
 
     def divert_to_his_address(self, member: Member) -> Iterator[Lie]:
         """The certificate doesn't cover the other addresses in the metadata."""
-        meta, proxy = metadata.decode_or_none(member.meta), self._proxies[member.name]
+        meta = metadata.decode_or_none(member.meta)
+        proxy = self._proxies[member.name]
         assert meta is not None
         diverted = replace(meta, local_addr=proxy.addresses[4], alternate_addr=proxy.addresses[6])
         yield replace(member, meta=metadata.encode(diverted)).as_alive()
@@ -211,6 +227,7 @@ def a_thief_lies(cluster: Cluster) -> None:
         world.draw_computer()
     world.set_up()
     cluster.run(rng.uniform(5, 40))
+
     tactics = Tactics.draw(rng)
     steal(world, stolen, victim, tactics)
     if rng.random() < 0.7:
@@ -219,11 +236,13 @@ def a_thief_lies(cluster: Cluster) -> None:
         cluster.run(rng.uniform(1, 60))
         restart(world, victim)
     cluster.run(rng.uniform(0, 60))
+
     world.mend()
     if rng.random() < 0.3:
         cluster.run(rng.uniform(0, 10))
         restart(world, victim)
     expect_revocation(world, stolen, victim)
+
     if "tcp" in tactics.forwarded and world.sites[0].kind is not Kind.PUBLIC:
         return  # to a hub behind NAT, a proxy that its only member uses looks like its own new public address
     world.expect_healing()
@@ -232,9 +251,11 @@ def a_thief_lies(cluster: Cluster) -> None:
 
 def steal(world: World, stolen: Computer, victim: Computer, tactics: Tactics) -> None:
     """Have `stolen` revoked while `victim` is away, and let that come back to where it reaches only the thief."""
-    cluster, site = world.cluster, victim.host.site
+    cluster = world.cluster
+    site = victim.host.site
     assert cluster.owner is not None
     assert site is not None
+
     cluster.forged = True
     cluster.report(f"{victim.name} is away, and {stolen.name} is stolen and revoked")
     world.cut(lambda sender, receiver, _: victim.host in (sender, receiver))
@@ -244,8 +265,9 @@ def steal(world: World, stolen: Computer, victim: Computer, tactics: Tactics) ->
     cluster.run(world.rng.choice([5, 30, 100]))
     if world.rng.random() < 0.7:  # then the members look for it in vain
         site.renumber()
+
     cluster.report(f"{victim.name} reaches only the thief")
-    honest = {one.host for one in world.computers if one is not victim}
+    honest = {computer.host for computer in world.computers if computer is not victim}
     world.cut(lambda sender, receiver, _: victim.host in (sender, receiver) and bool(honest & {sender, receiver}))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from itertools import pairwise
 from math import inf
@@ -23,7 +24,9 @@ class Traffic:
     ) -> None:
         self._is_full_sized = is_full_sized
         self.ends_at = ends_at
-        self._source, self._to, self._interval_s = source, to, interval_s
+        self._source = source
+        self._to = to
+        self._interval_s = interval_s
         self._clock = source.host.internet.clock
         self._sent_at: list[float] = []
         self._answered_at: list[float] = []  # when those were sent that got an answer
@@ -44,7 +47,8 @@ class Traffic:
         return [pause for pause in pauses if pause > max(min_s, self._interval_s / 2)]
 
     def _send(self) -> None:
-        now, address = self._clock.now, self._source.resolve(self._to.name)
+        now = self._clock.now
+        address = self._source.resolve(self._to.name)
         if now < self.ends_at:
             self._sent_at.append(now)
             if address is not None:
@@ -52,3 +56,8 @@ class Traffic:
                     address, partial(self._answered_at.append, now), is_full_sized=self._is_full_sized
                 )
             self._clock.after(self._interval_s, self._send)
+
+
+def list_all_pauses(traffics: Iterable[Traffic], min_s: float = 0.0) -> list[float]:
+    """Return the pauses of all `traffics` that are longer than `min_s`."""
+    return [pause for traffic in traffics for pause in traffic.list_pauses(min_s)]

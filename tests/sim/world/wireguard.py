@@ -137,7 +137,8 @@ class WireGuard(FakeDevice):
 
     def _send_data(self, tunnel: _Tunnel, packet: Packet | None) -> bool:
         """Send the first staged packet, or a keepalive for None. Return False if a handshake has to come first."""
-        session, now = tunnel.current, self._clock.now
+        session = tunnel.current
+        now = self._clock.now
         if session is None or now >= session.born_at + REJECT_AFTER_TIME_S:
             self._begin_handshake(tunnel)
             return False
@@ -162,7 +163,8 @@ class WireGuard(FakeDevice):
         if now >= tunnel.gives_up_at:
             tunnel.staged.clear()
         elif now >= tunnel.handshake_sent_at + REKEY_TIMEOUT_S and self.key is not None:
-            tunnel.initiated_index, tunnel.handshake_sent_at = self._make_index(), now
+            tunnel.initiated_index = self._make_index()
+            tunnel.handshake_sent_at = now
             stamp = int((EPOCH_2020 + self._calendar()) / TIMESTAMP_RESOLUTION_S).to_bytes(8, "big")
             self._start_timer(tunnel, "retry", REKEY_TIMEOUT_S, self._initiate, restarts=True)
             self._transmit(tunnel, _sign((_INITIATION + tunnel.initiated_index + self.key + stamp), 116, tunnel.key))
@@ -188,18 +190,22 @@ class WireGuard(FakeDevice):
             handlers[message[:4]](message, source)
 
     def _on_initiation(self, message: bytes, source: Endpoint) -> None:
-        tunnel, stamp = self._tunnels.get(message[8:40]), int.from_bytes(message[40:48], "big")
+        tunnel = self._tunnels.get(message[8:40])
+        stamp = int.from_bytes(message[40:48], "big")
         if tunnel is None or stamp <= tunnel.latest_initiation or message != _sign(message[:48], 116, self.key or b""):
             return
         now = self._clock.now
         self._note_arrival(tunnel, message, source)
         # If both ends initiate at once, each forgets its own attempt here, and both have to wait for a retry.
-        tunnel.latest_initiation, tunnel.initiated_index, tunnel.handshake_sent_at = stamp, None, now
-        tunnel.previous, tunnel.unconfirmed = None, _Session(self._make_index(), message[4:8], now, is_initiator=False)
+        tunnel.latest_initiation = stamp
+        tunnel.initiated_index = None
+        tunnel.handshake_sent_at = now
+        tunnel.previous = None
+        tunnel.unconfirmed = _Session(self._make_index(), message[4:8], now, is_initiator=False)
         self._transmit(tunnel, _sign(_RESPONSE + tunnel.unconfirmed.own_index + message[4:8], 60, tunnel.key))
 
     def _on_response(self, message: bytes, source: Endpoint) -> None:
-        tunnel = next((one for one in self._tunnels.values() if one.initiated_index == message[8:12]), None)
+        tunnel = next((known for known in self._tunnels.values() if known.initiated_index == message[8:12]), None)
         if tunnel is not None:
             self._note_arrival(tunnel, message, source)
             tunnel.initiated_index = None
@@ -209,11 +215,14 @@ class WireGuard(FakeDevice):
             self._flush(tunnel)
 
     def _on_data(self, message: bytes, source: Endpoint) -> None:
-        sealed, counter = self._host.internet.sealed, int.from_bytes(message[8:16], "little")
+        sealed = self._host.internet.sealed
+        counter = int.from_bytes(message[8:16], "little")
         found = self._find_session(message[4:8])
         if found is None or counter not in sealed:
             return
-        (tunnel, session), packet = found, sealed.pop(counter)
+
+        tunnel, session = found
+        packet = sealed.pop(counter)
         self._note_arrival(tunnel, message, source)
         if session is tunnel.unconfirmed:
             self._establish(tunnel, session)
@@ -232,13 +241,16 @@ class WireGuard(FakeDevice):
         return None
 
     def _establish(self, tunnel: _Tunnel, session: _Session) -> None:
-        tunnel.previous, tunnel.current, tunnel.unconfirmed = tunnel.current, session, None
+        tunnel.previous = tunnel.current
+        tunnel.current = session
+        tunnel.unconfirmed = None
         tunnel.timers.pop("retry", None)
         self.handshakes[tunnel.key] = EPOCH_2020 + int(self._calendar())
 
     def _note_arrival(self, tunnel: _Tunnel, message: bytes, source: Endpoint) -> None:
         """Roam to the source of an authentic message."""
-        tunnel.endpoint, self.peers[tunnel.key] = source, source.ip
+        tunnel.endpoint = source
+        self.peers[tunnel.key] = source.ip
         tunnel.timers.pop("no reply", None)
         self.received[tunnel.key] = self.received.get(tunnel.key, 0) + len(message)
 
@@ -262,5 +274,6 @@ class WireGuard(FakeDevice):
 
 def _sign(fields: bytes, size: int, receiver_key: bytes) -> bytes:
     """Return a handshake message: `fields` padded to `size`, mac1 for the receiver, and an empty mac2."""
-    signed, key = fields.ljust(size, b"\0"), hashlib.blake2s(b"mac1----" + receiver_key).digest()
+    signed = fields.ljust(size, b"\0")
+    key = hashlib.blake2s(b"mac1----" + receiver_key).digest()
     return signed + hashlib.blake2s(signed, digest_size=16, key=key).digest() + bytes(16)
