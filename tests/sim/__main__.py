@@ -23,8 +23,10 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--quiet", action="store_true", help="a replay without what the agents log")
     options = parser.parse_args()
+
     if options.seed is not None:
         return _replay(options.scenario, options.seed, logging.CRITICAL if options.quiet else logging.INFO)
+
     names = [options.scenario] if options.scenario is not None else list(SCENARIOS)
     failed = 0
     with ProcessPoolExecutor(options.jobs) as pool:
@@ -43,10 +45,12 @@ def _replay(scenario: str, seed: int, level: int) -> int:
 
 
 def _report(name: str, results: list[Result]) -> int:
+    """Print a summary of a scenario's runs, and each of their faults. Return how many runs have failed."""
     bad = [result for result in results if result.fault]
     took, allowed = max((result.slowest for result in results), key=lambda pair: pair[0] / pair[1])
     cpu = sum(result.cpu for result in results) / len(results)
-    median = statistics.median([took for result in results for took, _ in result.recoveries] or [0.0])
+    median = _compute_median_recovery_s(results)
+
     print(
         f"{name:24} seeds {results[0].seed} to {results[-1].seed}: {len(bad)} failed; "
         f"median {median:.1f} s, slowest {took:.1f} of {allowed:.1f} s; {cpu:.2f} s of CPU each",
@@ -55,6 +59,13 @@ def _report(name: str, results: list[Result]) -> int:
     for result in bad:
         print(f"  {result.replay}: {result.fault}", flush=True)
     return len(bad)
+
+
+def _compute_median_recovery_s(results: list[Result]) -> float:
+    durations: list[float] = []
+    for result in results:
+        durations += [took for took, _ in result.recoveries]
+    return statistics.median(durations) if durations else 0.0
 
 
 if __name__ == "__main__":

@@ -34,8 +34,10 @@ from privhelper.rules import HostsVerdict, judge_name, list_access_patterns, lis
 from privhelper.schedule import LONGEST_PAUSE_S
 from tests.sim.helper import Helper
 from tests.sim.machine import Life, SimulatedMachine
+from wesher.agent.agent import Agent
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.swim.admission import MAX_PROBED_NEWCOMERS
+from wesher.agent.swim.member import Member
 from wesher.agent.swim.name_takeovers import MAX_TAKEOVERS
 from wesher.agent.swim.node import Node
 from wesher.agent.swim.probing.prober import MAX_PROXIED_PINGS
@@ -61,33 +63,45 @@ RELEASE_WITHIN_S: Final = LONGEST_PAUSE_S + 15
 
 def view(machine: SimulatedMachine) -> Iterator[str]:
     """Report faults of the peers on a machine: in the helper's list, on the device, and in the routes."""
-    helper, system = machine.helper, machine.system
+    helper = machine.helper
     if helper is None:
         return
-    if opened := {*system.link.routes, system.link.address} - {None, *system.link.blocked}:
+
+    link = machine.system.link
+    if opened := {*link.routes, link.address} - {None, *link.blocked}:
         yield f"addresses that would be open without their tunnels: {sorted(map(str, opened))}"
     if helper.mesh.is_down:
         if not helper.is_half_applied and (helper.device.peers or helper.link.is_there):
             yield "something is left of what was taken down"
         return
-    peers, unconfirmed = helper.peers, helper.mesh.unconfirmed
-    yield from (
-        f"two peers in force have the address {a}" for a in _find_duplicates(peer.overlay_addr for peer in peers)
-    )
-    yield from (
-        f"two peers in force have the name {name}" for name in _find_duplicates(peer.name.lower() for peer in peers)
-    )
+
+    peers = helper.peers
+    for address in _find_duplicates(peer.overlay_addr for peer in peers):
+        yield f"two peers in force have the address {address}"
+    for name in _find_duplicates(peer.name.lower() for peer in peers):
+        yield f"two peers in force have the name {name}"
+    yield from _check_allowed_ips(helper, peers)
+    if not helper.is_half_applied:
+        yield from _check_access_and_routes(machine, helper, peers)
+
+
+def _check_allowed_ips(helper: Helper, peers: Collection[Peer]) -> Iterator[str]:
     rights = {(allowed, peer.public_key) for peer in peers for allowed in _list_allowed(helper, peer)}
     for allowed, key in helper.device.allowed.items():
-        if (allowed, key) not in rights and key not in unconfirmed:
+        if (allowed, key) not in rights and key not in helper.mesh.unconfirmed:
             yield f"WireGuard gives {allowed} to a peer that has no right to it"
-    if helper.is_half_applied:
-        return
-    inherited = set(unconfirmed.values())
-    for pattern, addresses in system.access.sets.items() if system.access else ():
-        named = {peer.overlay_addr for peer in peers if pattern in list_access_patterns(helper.mesh.pinned, peer)}
-        if addresses - inherited != named - inherited:
-            yield f"the access rule {pattern} applies to other addresses than those of the peers that it names"
+
+
+def _check_access_and_routes(machine: SimulatedMachine, helper: Helper, peers: Collection[Peer]) -> Iterator[str]:
+    """Report access rules and routes that don't match `peers`. Addresses from an earlier helper don't count."""
+    inherited = set(helper.mesh.unconfirmed.values())
+    access = machine.system.access
+    if access:
+        for pattern, addresses in access.sets.items():
+            named = {peer.overlay_addr for peer in peers if pattern in list_access_patterns(helper.mesh.pinned, peer)}
+            if addresses - inherited != named - inherited:
+                yield f"the access rule {pattern} applies to other addresses than those of the peers that it names"
+
     if strays := helper.link.routes - inherited - {peer.overlay_addr for peer in peers}:
         yield f"routes to nobody in force: {sorted(map(str, strays))}"
 
@@ -116,8 +130,12 @@ class Names:
     def check(self, now: float, forgotten: Collection[str] | None) -> Iterator[str]:
         """Report wrong, lost and outdated names. `forgotten` has the names of the nodes that have left or that an
         operator has forgotten. It is None if an attacker can forge that."""
-        system, helper = self._machine.system, self._machine.helper
-        peers = {peer.overlay_addr: peer for peer in (helper.peers if helper is not None else ())}
+        system = self._machine.system
+        helper = self._machine.helper
+        peers: dict[Address, Peer] = {}
+        if helper is not None:
+            peers = {peer.overlay_addr: peer for peer in helper.peers}
+
         lines = set(system.hosts.lines)
         for address, name in system.hosts.lines:
             peer = peers.get(address)
@@ -132,10 +150,12 @@ class Names:
         for (address, name), written in list(self._written.items()):
             has_tunnel = address in peers and peers[address].name == name
             if written.has_tunnel or has_tunnel:
-                written.tunnel_seen_at, written.has_tunnel = now, has_tunnel
+                written.tunnel_seen_at = now
+                written.has_tunnel = has_tunnel
             is_forgotten = self._machine.owner is None and (forgotten is None or name in forgotten)
             is_due = self._is_due(written, now)
             written.may_go |= is_due or is_forgotten or self._is_displaced(written.peer, peers.values())
+
             if (address, name) not in lines:
                 del self._written[address, name]
                 if not written.may_go and held_count < self._machine.max_peers:
@@ -159,7 +179,8 @@ class Names:
 
     def _is_displaced(self, peer: Peer, peers: Iterable[Peer]) -> bool:
         """Return whether the address has been unblocked, or another node has taken it or the name."""
-        link, helper = self._machine.system.link, self._machine.helper
+        link = self._machine.system.link
+        helper = self._machine.helper
         if peer.overlay_addr not in link.blocked or peer.overlay_addr == link.address:
             return True
         if helper is not None and helper.is_half_applied:  # the node that was about to take it may have got no tunnel
@@ -238,19 +259,18 @@ def memory(machine: SimulatedMachine, node: Node) -> Iterator[str]:
     """Report data of a node and its agent that exceeds its limit."""
     members = {member.name: member for member in node.members()}
     suspects = {name for name, member in members.items() if member.state is NodeState.SUSPECT}
-    membership, probing, exchanges = node._membership, node._prober, node._stream_table
-    expected: set[Hashable] = {(KeyRecord, record.epoch) for record in node._server.key_records}
-    expected |= {(ForgetMessage, message.node) for message in membership._forget_store.list_messages()}
-    # Only an owner can sign more of them.
-    expected |= {subject for subject in node._outbox.broadcasts._by_subject if isinstance(subject, StatementList)}
-    if strays := set(node._outbox.broadcasts._by_subject) - members.keys() - expected:
+    membership = node._membership
+    probing = node._prober
+
+    if strays := set(node._outbox.broadcasts._by_subject) - members.keys() - _collect_other_subjects(node):
         yield f"news about strangers: {sorted(strays)}"
     if set(membership._suspicions) != suspects:
         yield f"suspicions of {sorted(membership._suspicions)}, while {sorted(suspects)} are suspect"
+
     for what, kept, most in (
         ("members", len(members), node.config.max_members),
         ("claims", len(membership._name_takeovers._takeovers), MAX_TAKEOVERS),
-        ("streams", len(exchanges), 2 * MAX_STREAMS),
+        ("streams", len(node._stream_table), 2 * MAX_STREAMS),
         ("relays", len(probing._proxied_pings), MAX_PROXIED_PINGS),
         ("probes", len(probing._probes), node.config.probe_overlap + MAX_TAKEOVERS + MAX_PROBED_NEWCOMERS),
         ("round trips", len(node.round_trips), node.config.max_members),
@@ -258,9 +278,19 @@ def memory(machine: SimulatedMachine, node: Node) -> Iterator[str]:
     ):
         if kept > most:
             yield f"{kept} {what}, and {most} are the most"
+
     agent = machine.agent
     if agent is not None and len(agent.tunnels.peer_sync.active_peers) > 2 * node.config.max_members:
         yield f"{len(agent.tunnels.peer_sync.active_peers)} peers remembered"
+
+
+def _collect_other_subjects(node: Node) -> set[Hashable]:
+    """Return what a node may gossip about, apart from its members."""
+    subjects: set[Hashable] = {(KeyRecord, record.epoch) for record in node._server.key_records}
+    subjects |= {(ForgetMessage, message.node) for message in node._membership._forget_store.list_messages()}
+    # Only an owner can sign more of them.
+    subjects |= {subject for subject in node._outbox.broadcasts._by_subject if isinstance(subject, StatementList)}
+    return subjects
 
 
 # --- completeness
@@ -286,50 +316,75 @@ def _problems(
     wanted: dict[str, Peer | None],
     gone: frozenset[str],
 ) -> Iterator[str]:
-    node, agent, helper = machine.node, machine.agent, machine.helper
+    node = machine.node
+    agent = machine.agent
+    helper = machine.helper
     if node is None or agent is None or helper is None:
         yield "does not run"
         return
+
     live = {member.name: member for member in node.members() if member.is_live}
     if live.keys() != wanted.keys():
         yield f"holds {sorted(live)} for alive"
         return
     for other in machines:
-        member = live[other.name]
-        expected = (
-            None if other.node is None else (NodeState.ALIVE, other.at, other.node.me.meta, other.node.me.incarnation)
-        )
-        if (member.state, member.endpoint, member.meta, member.incarnation) != expected:
+        if not _is_up_to_date(live[other.name], other):
             yield f"has old news of {other.name}"
     if len({other.keys.primary.key for other in machines if other.keys is not None}) > 1:
         yield "does not seal with the same key as all others"
+
+    yield from _check_peers(machine, agent, helper, wanted, gone)
+    yield from _check_device(machine, helper)
+
+
+def _is_up_to_date(member: Member, machine: SimulatedMachine) -> bool:
+    """Return whether another node's entry for `machine` says what that machine says about itself."""
+    if machine.node is None:
+        return False
+    expected = (NodeState.ALIVE, machine.at, machine.node.me.meta, machine.node.me.incarnation)
+    return (member.state, member.endpoint, member.meta, member.incarnation) == expected
+
+
+def _check_peers(
+    machine: SimulatedMachine, agent: Agent, helper: Helper, wanted: dict[str, Peer | None], gone: frozenset[str]
+) -> Iterator[str]:
+    """Report the peers that the helper lacks, and those that it should no longer have."""
     in_force = {peer.name: replace(peer, subnets=0, is_name_deferred=False) for peer in helper.peers}
     for name, peer in wanted.items():
         if name != machine.name and (peer is None or in_force.get(name) != peer):
             yield f"does not have {name} in force as it is"
+
     extra = in_force.keys() - wanted.keys()
     if strays := extra - {peer.name for peer in agent.tunnels.peer_sync.retained}:
         yield f"has {sorted(strays)} in force for no reason"
     if left := extra & gone:
         yield f"still has {sorted(left)}, who left"
-    yield from _check_device(machine, helper)
 
 
 def _check_device(machine: SimulatedMachine, helper: Helper) -> Iterator[str]:
+    """Report where WireGuard, the routes and the hosts file differ from the helper's peers."""
     in_force = helper.peers
-    if helper.device.allowed != {one: peer.public_key for peer in in_force for one in _list_allowed(helper, peer)}:
+    keys_by_allowed_ip: dict[Address | Network, bytes] = {}
+    for peer in in_force:
+        for allowed in _list_allowed(helper, peer):
+            keys_by_allowed_ip[allowed] = peer.public_key
+
+    if helper.device.allowed != keys_by_allowed_ip:
         yield "WireGuard does not have what is in force"
     if helper.device.peers != {peer.public_key: peer.endpoint for peer in in_force}:
         yield "WireGuard has other endpoints than are in force"
     if helper.link.routes != {peer.overlay_addr for peer in in_force}:
         yield "has other routes than peers in force"
+
     lines = {(peer.overlay_addr, peer.name) for peer in in_force if _needs_line(peer, helper)}
-    if missing := lines - set(machine.system.hosts.lines):
+    missing = lines - set(machine.system.hosts.lines)
+    if missing:
         yield f"has no hosts lines for {sorted(name for _, name in missing)}"
 
 
 def _expected_peer(machine: SimulatedMachine) -> Peer | None:
-    helper, agent = machine.helper, machine.agent
+    helper = machine.helper
+    agent = machine.agent
     address = machine.overlay_addr
     if helper is None or helper.mesh.is_down or address is None or agent is None:
         return None

@@ -47,11 +47,15 @@ class Cluster:
         """The owner that all machines pin that are added later."""
         self.approves_machines = False
         """Whether those machines come with the owner's certificate in their state file."""
+
         self.underlay = Underlay(seed, keep_trace=False)
         self.machines: dict[str, SimulatedMachine] = {}
         self.rng = Random(f"story of {seed}")
         self.history: list[str] = []
         self.forged = False
+        self.recoveries: list[tuple[float, float]] = []
+        """Seconds that the mesh needed to be complete, and the limit, for each time."""
+
         self._report = report
         self._places = 0
         self._faults: list[str] = []
@@ -60,8 +64,6 @@ class Cluster:
         self._extra_checks: list[Callable[[], Iterable[str]]] = []
         self._names: dict[SimulatedMachine, checkers.Names] = {}
         self._memory_seen: dict[SimulatedMachine, float] = {}
-        self.recoveries: list[tuple[float, float]] = []
-        """Seconds that the mesh needed to be complete, and the limit, for each time."""
 
     @property
     def now(self) -> float:
@@ -155,7 +157,8 @@ class Cluster:
     ) -> None:
         """Cut the connections between these machines and all others. The cut can have one direction, or one
         protocol."""
-        inside, lost = {machine.at for machine in alone}, frozenset(kinds)
+        inside = {machine.at for machine in alone}
+        lost = frozenset(kinds)
 
         def is_cut(kind: str, source: Endpoint, to: Endpoint) -> bool:
             if kind not in lost or (source in inside) == (to in inside):
@@ -224,7 +227,8 @@ class Cluster:
         return digest
 
     def _run_until(self, end: float) -> None:
-        underlay, touched = self.underlay, self._touched
+        underlay = self.underlay
+        touched = self._touched
         while (at := underlay.next_step()) is not None and at <= end:
             underlay.step()
             if touched or self._faults:
@@ -255,13 +259,16 @@ class Cluster:
         self._judge()
 
     def _problems(self, machine: SimulatedMachine) -> Iterable[str]:
-        life, node = machine.life, machine.node
+        life = machine.life
+        node = machine.node
         now = self.underlay.now
+
         if machine.view_changed:
             machine.view_changed = False
             yield from checkers.view(machine)
-            forgotten = {name for one in self.machines.values() for name in one.forget_commands}
+            forgotten = {name for operator in self.machines.values() for name in operator.forget_commands}
             yield from self._names[machine].check(now, None if self.forged else forgotten)
+
         if life is not None and node is not None:
             if self._known_lives.get(machine) is not life:
                 self._known_lives[machine] = life

@@ -110,16 +110,20 @@ class Helper:
     ) -> None:
         self.mesh = mesh
         self.public_key = mesh.public_key
-        self.kernel, self.device, self.link = system.kernel, system.device, system.link
+        self.kernel = system.kernel
+        self.device = system.device
+        self.link = system.link
         self.started_at = underlay.now
         self.is_up = True
         self.is_configured = False
         """Whether the connected agent has sent a complete set of peers."""
+
         self._underlay = underlay
         self._rng = rng
         self._on_violation = on_violation
         self._on_change = on_change
         self._on_end = on_end
+
         unused: Any = SimpleNamespace(warning=lambda _: None, error=lambda _: None)
         self._server = server.Server(
             mesh,
@@ -219,7 +223,10 @@ class Helper:
         """Handle one event, and then do what `Server.run` does before it waits for the next."""
         if not self.is_up:
             return
-        real, now = self._server, self._underlay.now
+
+        real = self._server
+        now = self._underlay.now
+
         try:
             with patch.object(server, "time", self._time):
                 handle()
@@ -237,6 +244,7 @@ class Helper:
                 self._end()
             self._wake_by(min(real.lifetime.end_at, real._schedule.check_at))
             self._serve_next()
+
         self._on_change()
 
     def _accept(self) -> None:

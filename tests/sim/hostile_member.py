@@ -239,10 +239,8 @@ class Attacker:
         name = self._rng.choice(names)
         key = self._rng.choice((peer_key or bytes(32), self._rng.randbytes(31) + b"\0", bytes(32)))
         claimed = self._rng.choice((address, derive(OVERLAY_NET, name.encode(), self._rng.randint(0, 15))))
-        form, claim = (
-            self._rng.choice(tuple(MetaFormat)),
-            self._rng.choice((None, AddressClaim(0, MIN_VALID_TIME_S), AddressClaim(255, 1))),
-        )
+        form = self._rng.choice(tuple(MetaFormat))
+        claim = self._rng.choice((None, AddressClaim(0, MIN_VALID_TIME_S), AddressClaim(255, 1)))
         yield self._remember(self._alive(name, meta=encode_meta(NodeMeta(claimed, key, form, claim))))
 
     def _invent_invalid_members(self, victim: SimulatedMachine) -> Iterator[Message]:

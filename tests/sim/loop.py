@@ -86,20 +86,24 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.disk_delay: Callable[[], float] = lambda: 0.0
         """Returns the seconds that a task of the worker thread takes."""
         self.effort = 0.0
+
         self.log_lines: list[LogLine] = []
         self.errors: list[dict[str, Any]] = []
         self.is_dead = False
         self.lag = 0.0
         """Seconds that this iteration has used, but that have not passed yet for the other processes."""
+
         self._underlay = underlay
         self._after_turns = after_turns
         self._on_exit = on_exit
+
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._numbers = count()
         self._readers: dict[Readable, asyncio.Handle] = {}
         self._signals: dict[int, Callable[[], Any]] = {}
         self._tasks: list[asyncio.Task[Any]] = []
+
         self._is_running = False
         self._stopped_until = 0.0
         self._slept_s = 0.0
@@ -177,6 +181,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         now = self._underlay.now
         if self._is_running or self.is_dead or now < self._stopped_until or now < self._busy_until:
             return
+
         with self._as_running():
             for turns in count():
                 if self.is_dead or not self._has_something():
@@ -192,12 +197,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                     self.lag = 0.0
                     self._underlay.at(self._busy_until, self.wake)
                     break
+
         self._set_alarm()
         self._after_turns()
 
     @contextmanager
     def _as_running(self) -> Any:
-        self._is_running, outer = True, asyncio._get_running_loop()
+        self._is_running = True
+        outer = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:
             yield

@@ -86,7 +86,8 @@ class Disk:
         if self.is_full:
             self.write_error = errno.ENOSPC
             raise OSError(errno.ENOSPC, "No space left on device")
-        self.content, self.write_error = render_state(state), None
+        self.content = render_state(state)
+        self.write_error = None
         return None
 
     def back_up(self) -> str | None:
@@ -141,15 +142,18 @@ class SimulatedMachine:
         self.address_range: Network | None = None
         self.routes: Sequence[Route] = ()
         self.accepted: Sequence[AcceptedSubnet] = ()
+
         self.disk = Disk()
         self.clock_ahead = 0
         self.clock_went_back = False
         """Whether the clock was set back, so that an incarnation may be lower than before (see checkers.py)."""
+
         self.helper: Helper | None = None
         self.life: Life | None = None
         self.view_changed = False
         self.exits: list[int | BaseException] = []
         self.loops: list[VirtualLoop] = []
+
         self._underlay = underlay
         self._profile = profile
         self._rng = rng
@@ -160,6 +164,7 @@ class SimulatedMachine:
         self._overlay_net = overlay_net
         self._can_handshake = can_handshake
         self.owner = owner
+
         self._node_keys = 1
         self._highest: int | None = None
         self._helpers = 0
@@ -232,7 +237,8 @@ class SimulatedMachine:
 
     def crash(self) -> None:
         """Simulate a power failure. The disk keeps all that was written."""
-        life, helper = self.life, self.helper
+        life = self.life
+        helper = self.helper
         self.life = self.helper = None
         if life is not None:
             self._highest = life.highest or self._highest
@@ -246,7 +252,8 @@ class SimulatedMachine:
     def _reset_kernel(self) -> None:
         """Lose all that isn't on disk. The next boot blocks the recorded addresses before any program runs."""
         system = self.system
-        system.device, system.access = self._make_device(system.kernel), None
+        system.device = self._make_device(system.kernel)
+        system.access = None
         system.link = NotifyingLink(system.kernel, blocked=system.list_recorded_addresses())
 
     def move(self, at: Endpoint) -> None:
@@ -305,11 +312,9 @@ class SimulatedMachine:
     def copy_disk_from(self, original: SimulatedMachine) -> None:
         """Get the node key, the token's range and the state file of another machine, as its clone would."""
         self.address_range = original.address_range
-        self._first_at, self._node_keys, self.disk.content = (
-            original._first_at,
-            original._node_keys,
-            original.disk.content,
-        )
+        self._first_at = original._first_at
+        self._node_keys = original._node_keys
+        self.disk.content = original.disk.content
 
     def replace_node_key(self) -> None:
         """Remove the node key. The next helper makes another one."""
@@ -319,7 +324,8 @@ class SimulatedMachine:
     def publish(self, *statements: SignedStatement) -> Callable[[], bool | None]:
         """Give an owner's statements to the agent. Return a function that returns whether the agent has applied them,
         or None as long as it has not answered."""
-        life, answers = self.life, []
+        life = self.life
+        answers = []
         if life is None or self.agent is None:
             return lambda: False
         life.loop.create_task(_publish(self.agent, statements, answers))
@@ -433,7 +439,8 @@ class SimulatedMachine:
             on_exit=lambda status: self._agent_exited(life, status),
         )
         loop.disk_delay = lambda: self._rng.choice((0.001, 0.01, 0.3))
-        loop.effort, loop.files = self._effort, self.disk.other_files
+        loop.effort = self._effort
+        loop.files = self.disk.other_files
         self.loops.append(loop)
         ports = loop.network = self._open_ports(loop)
         line = LineEnd(loop, lambda data: helper.receive(line, data), lambda: helper.hung_up(line))
@@ -480,21 +487,26 @@ class SimulatedMachine:
         disk: Any = self.disk
         sockets: Any = (life.ports.udp, SimpleNamespace(close=lambda: None))
         interfaces: Any = SimpleNamespace(read=self._list_interfaces)
+
         signals = Signals()
         helper = HelperClient(line, signals.on_helper_event)
         saved = read_state(config, disk)
         helper_session = await _open_session_unless_stopped(config, saved, helper, signals)
         if helper_session is None:
             return 0
+
         if self.follows_addresses:
             config = await with_advertised_address(config, interfaces, saved)
         state = prepare_state(config, disk, saved)
         agent = Agent(config, disk, state, helper, helper_session, signals, ServiceManager({}), sockets, interfaces)
+
         life.agent = agent
         life.first = life.highest = agent.core.node.me.incarnation
-        own = saved.get_local_node(self.name)
-        if own is not None:
-            life.saved, life.previous_highest = own.incarnation, self._highest
+        saved_node = saved.get_local_node(self.name)
+        if saved_node is not None:
+            life.saved = saved_node.incarnation
+            life.previous_highest = self._highest
+
         self._watch(agent.core.node)
         await agent.run()
         return 0

@@ -80,6 +80,10 @@ def make_node(
 ) -> Node:
     """Return a node without a network."""
     numbers = iter(count() if nonces is None else nonces)
+
+    def take_nonce() -> bytes:
+        return next(numbers).to_bytes(12, "big")
+
     return Node(
         config or SwimConfig.lan(),
         Keyring([key]),
@@ -89,7 +93,7 @@ def make_node(
         now=now,
         seconds_since_2020=calendar(now) + clock_ahead,
         rng=rng or Random(0),
-        nonce=lambda: next(numbers).to_bytes(12, "big"),
+        nonce=take_nonce,
         seniority=seniority,
         is_admitted=is_admitted,
         is_hidden=lambda _, meta: meta == HIDDEN,
@@ -277,11 +281,11 @@ class VirtualNetwork(Underlay):
         hosts = [self.start(f"n{number + 1}", **settings) for number in range(size)]
         for host in hosts[1:]:
             self.join(host, hosts[0])
-        self.until(
-            lambda: all(len(host.live()) == size for host in hosts),
-            within=2 * self._config.push_pull_interval,
-            every=0.1 if size > 20 else 0.0,
-        )
+
+        def is_complete() -> bool:
+            return all(len(host.live()) == size for host in hosts)
+
+        self.until(is_complete, within=2 * self._config.push_pull_interval, every=0.1 if size > 20 else 0.0)
         return hosts
 
     def crash(self, name: str) -> None:
@@ -347,14 +351,16 @@ class VirtualNetwork(Underlay):
     def settle(self, host: Host) -> None:
         """Handle the node's actions and events after an input, and set its next timer."""
         node = host.node
-        actions, events = node.drain_actions(), node.drain_events()
+        actions = node.drain_actions()
+        events = node.drain_events()
         while actions or events:
             if events:
                 now = self.now
                 host.seen += [(now, event) for event in events]
             for action in actions:
                 self._act(host, action)
-            actions, events = node.drain_actions(), node.drain_events()
+            actions = node.drain_actions()
+            events = node.drain_events()
         host.wake_at = node.get_timer()
         if host.wake_at < host.alarm_at:
             self._set_alarm(host)
@@ -435,6 +441,7 @@ class VirtualNetwork(Underlay):
                 if host.buffer:
                     yield from self._drain(host, DRAIN)
                     self.settle(host)
+
                 for _ in range(len(host.pending)):
                     host.node.receive_stream(host.pending.popleft(), self.now)
                     yield host.effort

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from tests.lab.owner import Owner
@@ -38,7 +38,8 @@ _UNAFFECTED_BY_AN_OWNER: Final = (
 def any_fault_with_an_owner(cluster: Cluster) -> None:
     """An owned mesh goes through a scenario of an ownerless one, and gets no more time to recover. A machine that loses
     its disk has to knock for its certificate."""
-    cluster.owner, cluster.approves_machines = Owner(net=cluster.overlay_net), True
+    cluster.owner = Owner(net=cluster.overlay_net)
+    cluster.approves_machines = True
     scenario = cluster.rng.choice(_UNAFFECTED_BY_AN_OWNER)
     cluster.report(scenario.__name__.replace("_", " "))
     scenario(cluster)
@@ -59,45 +60,23 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
     first.start()
     for machine in machines[1:]:
         machine.start(first)
-    # The admitted machines, with the signers of their certificates.
-    admitted: dict[SimulatedMachine, Owner] = dict.fromkeys(machines[:2], owner)
-    revoked: list[SimulatedMachine] = []
-    cluster.publish(first, *(machine.get_certificate(owner) for machine in admitted))
-    token = Owner(rng.randbytes(32), owner.net)
+    roster = _Roster(cluster, owner, machines[:2])
+
     for _ in range(rng.randint(5, 9)):
         machine = rng.choice(machines[1:])
         match rng.choice(("approve", "approve", "launch", "revoke", "revoke token", "crash", "cut", "full", "calm")):
-            case "approve" if machine not in admitted:
-                if machine in revoked:
-                    cluster.report(f"{machine.name} gets another node key")
-                    machine.crash()
-                    machine.replace_node_key()
-                    revoked.remove(machine)
-                    cluster.run(rng.uniform(1, 3))
-                    machine.start(first)
-                cluster.report(f"the owner approves {machine.name}")
-                cluster.publish(rng.choice(list(admitted)), machine.get_certificate(owner))
-                admitted[machine] = owner
+            case "approve" if machine not in roster.admitted:
+                roster.approve(machine)
             case "launch":
-                machines.append(instance := cluster.add(f"web-{len(machines)}"))
-                cluster.report(f"{instance.name} admits itself")
-                instance.use_token(owner, token, "web-")
-                instance.start(first)
-                admitted[instance] = token
-            case "revoke" if machine not in revoked:
-                cluster.report(f"the owner revokes {machine.name}")
-                admitted.pop(machine, None)
-                revoked.append(machine)
-                orphans = _list_orphans(revoked, admitted)
-                cluster.publish(rng.choice(list(admitted)), owner.revoke(machine.node_key), *orphans)
+                instance = cluster.add(f"web-{len(machines)}")
+                machines.append(instance)
+                roster.launch(instance)
+            case "revoke" if machine not in roster.revoked:
+                roster.revoke(machine)
             case "revoke token":
-                cluster.report("the owner revokes the token, and makes another")
-                revoked += [one for one, signer in admitted.items() if signer is token]
-                admitted = {one: signer for one, signer in admitted.items() if signer is not token}
-                orphans = _list_orphans(revoked, admitted)
-                cluster.publish(rng.choice(list(admitted)), owner.revoke(token.public_key), *orphans)
-                token = Owner(rng.randbytes(32), owner.net)
-            case "crash" if not any(one.disk.is_full for one in machines):  # it could be a statement's only holder
+                roster.replace_token()
+
+            case "crash" if not any(other.disk.is_full for other in machines):  # it could be a statement's only holder
                 cluster.report(f"{machine.name} crashes")
                 machine.crash()
                 cluster.run(rng.choice((rng.uniform(1, 3), rng.uniform(1, 90))))
@@ -113,11 +92,77 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
                 cluster.calm()
             case _:
                 pass
+
         cluster.run(rng.choice((rng.uniform(0, 1), rng.uniform(0, 20), rng.uniform(60, 120))))
+
     cluster.calm()
     bound = GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC + KNOCK_INTERVAL_S
-    cluster.converge(admitted, within=bound, gone={machine.name for machine in machines if machine not in admitted})
-    cluster.until(lambda: not any(map(_has_tunnels, revoked)), within=RETRY, what="revoked nodes close their tunnels")
+    outsiders = {machine.name for machine in machines if machine not in roster.admitted}
+    cluster.converge(roster.admitted, within=bound, gone=outsiders)
+    cluster.until(
+        lambda: not any(map(_has_tunnels, roster.revoked)), within=RETRY, what="revoked nodes close their tunnels"
+    )
+
+
+class _Roster:
+    """The owner's decisions about the machines. `admitted` has the signer of each admitted machine's certificate."""
+
+    def __init__(self, cluster: Cluster, owner: Owner, founders: Sequence[SimulatedMachine]) -> None:
+        """Approve the `founders`, and make a token. The first founder is the contact of all other machines."""
+        self._cluster = cluster
+        self._rng = cluster.rng
+        self._owner = owner
+        self._contact = founders[0]
+        self.admitted: dict[SimulatedMachine, Owner] = dict.fromkeys(founders, owner)
+        self.revoked: list[SimulatedMachine] = []
+
+        cluster.publish(self._contact, *(machine.get_certificate(owner) for machine in founders))
+        self._token = self._make_token()
+
+    def approve(self, machine: SimulatedMachine) -> None:
+        """Sign a machine's certificate. A revoked machine first restarts with another node key."""
+        cluster = self._cluster
+        if machine in self.revoked:
+            cluster.report(f"{machine.name} gets another node key")
+            machine.crash()
+            machine.replace_node_key()
+            self.revoked.remove(machine)
+            cluster.run(self._rng.uniform(1, 3))
+            machine.start(self._contact)
+
+        cluster.report(f"the owner approves {machine.name}")
+        cluster.publish(self._rng.choice(list(self.admitted)), machine.get_certificate(self._owner))
+        self.admitted[machine] = self._owner
+
+    def launch(self, instance: SimulatedMachine) -> None:
+        """Start a new machine that admits itself with the token."""
+        self._cluster.report(f"{instance.name} admits itself")
+        instance.use_token(self._owner, self._token, "web-")
+        instance.start(self._contact)
+        self.admitted[instance] = self._token
+
+    def revoke(self, machine: SimulatedMachine) -> None:
+        self._cluster.report(f"the owner revokes {machine.name}")
+        self.admitted.pop(machine, None)
+        self.revoked.append(machine)
+        self._publish_revocation(machine.node_key)
+
+    def replace_token(self) -> None:
+        """Revoke the token, and with it all its instances, and make another."""
+        self._cluster.report("the owner revokes the token, and makes another")
+        instances = [machine for machine, signer in self.admitted.items() if signer is self._token]
+        for instance in instances:
+            del self.admitted[instance]
+            self.revoked.append(instance)
+        self._publish_revocation(self._token.public_key)
+        self._token = self._make_token()
+
+    def _publish_revocation(self, key: bytes) -> None:
+        orphans = _list_orphans(self.revoked, self.admitted)
+        self._cluster.publish(self._rng.choice(list(self.admitted)), self._owner.revoke(key), *orphans)
+
+    def _make_token(self) -> Owner:
+        return Owner(self._rng.randbytes(32), self._owner.net)
 
 
 def _list_orphans(revoked: Iterable[SimulatedMachine], admitted: Iterable[SimulatedMachine]) -> list[SignedStatement]:

@@ -18,7 +18,8 @@ def count_references(roots: Mapping[str, object]) -> Counter[str]:
     """Return how many references hang on each attribute, such as `Prober.round_trips`. An object counts for the last
     attribute of a mutable class on the shortest path to it, or else for its root. The simulator's objects end a path.
     """
-    counts, seen = Counter[str](), set(map(id, roots.values()))
+    counts = Counter[str]()
+    seen = set(map(id, roots.values()))
     queue = deque((root, name) for name, root in roots.items() if _is_ours(root))
     while queue:
         parent, holder = queue.popleft()

@@ -58,6 +58,7 @@ def run(
         try:
             digest = cluster.end()
         except Fault as found:
-            digest, fault = "", fault or str(found)
+            digest = ""
+            fault = fault or str(found)
     cpu = time.process_time() - begin
     return Result(scenario, seed, fault, tuple(cluster.recoveries), digest, cluster.now, cpu)

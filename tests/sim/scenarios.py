@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from ipaddress import IPv4Network
+from random import Random
 from typing import Final
 
 from privhelper.addressing import Address, derive, is_edge
@@ -157,13 +158,21 @@ def start_together(cluster: Cluster) -> None:
     """
     rng = cluster.rng
     machines = [cluster.add(f"n{number}") for number in range(1, rng.randint(4, 7) + 1)]
-    first, everybody = machines[0], rng.random() < 0.5
+    first = machines[0]
+    everybody = rng.random() < 0.5
     cluster.report(f"{len(machines)} machines start, and join {'each other' if everybody else first.name}")
+
     for machine in rng.sample(machines, len(machines)):
-        contacts = machines if everybody else [first] if machine is not first else []
+        if everybody:
+            contacts = machines
+        elif machine is first:
+            contacts = []
+        else:
+            contacts = [first]
         at = rng.uniform(0, 2)
         cluster.report(f"{machine.name} ({_layout(machine)}) starts after {at:.1f} s")
         cluster.underlay.after(at, partial(machine.start, *contacts))
+
     cluster.run(2)
     cluster.converge(machines, within=GREETING + join_wait(2 + GREETING) + SPREAD + SYNC)
 
@@ -181,6 +190,7 @@ def join_in_bad_weather(cluster: Cluster) -> None:
     cluster.weather.duplicate = rng.uniform(0, 0.3)
     cluster.weather.stray = rng.uniform(0, 0.2)
     cluster.report(f"{cluster.weather}")
+
     machines: list[SimulatedMachine] = []
     for number in range(1, rng.randint(4, 7) + 1):
         machine = cluster.add(f"n{number}")
@@ -188,6 +198,7 @@ def join_in_bad_weather(cluster: Cluster) -> None:
         machine.start(*rng.sample(machines, min(len(machines), rng.randint(1, 2))))
         machines.append(machine)
         cluster.run(rng.uniform(0.1, 3))
+
     cluster.run(rng.uniform(0, 15))
     cluster.calm()
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + SUSPICION + SPREAD + SYNC)
@@ -279,6 +290,7 @@ def clocks_are_set(cluster: Cluster) -> None:
     """
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(4, 6))
+
     for _ in range(rng.randint(2, 4)):
         machine = rng.choice(machines)
         unset = rng.random() < 0.2
@@ -292,6 +304,7 @@ def clocks_are_set(cluster: Cluster) -> None:
             cluster.report(f"{machine.name}: its clock is set")
             machine.step_clock(-machine.clock_ahead)
         cluster.run(rng.uniform(0, 5))
+
     cluster.calm()
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + SUSPICION + SPREAD + SYNC)
 
@@ -307,12 +320,14 @@ def some_crash(cluster: Cluster) -> None:
     """
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(4, 7))
+
     crashed = rng.sample(machines, rng.randint(1, 2))
     for machine in crashed:
         cluster.report(f"{machine.name} crashes")
         machine.crash()
         cluster.run(rng.uniform(0, 3))
     cluster.run(rng.choice((0, rng.uniform(0, 10), rng.uniform(10, 70))))
+
     there = [machine for machine in machines if machine not in crashed]
     for machine in crashed:
         empty = rng.random() < 0.5
@@ -321,6 +336,7 @@ def some_crash(cluster: Cluster) -> None:
         cluster.report(f"{machine.name} starts again{' with an empty disk' if empty else ''}")
         machine.start(*([rng.choice(there)] if empty or rng.random() < 0.5 else []))
         cluster.run(rng.uniform(0, 2))
+
     cluster.calm()
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + STREAM + SUSPICION + SPREAD + SYNC)
 
@@ -335,6 +351,7 @@ def agents_are_restarted(cluster: Cluster) -> None:
     machines = start_mesh(cluster, rng.randint(4, 6), split=True)
     for machine in machines:
         cluster.add_check(partial(_keeps_its_peers, machine, {peer.name for peer in _in_force(machine)}))
+
     for machine in rng.sample(machines, rng.randint(1, 3)):
         if rng.random() < 0.5:
             cluster.report(f"{machine.name}: its agent is killed")
@@ -349,6 +366,7 @@ def agents_are_restarted(cluster: Cluster) -> None:
         cluster.report(f"{machine.name}: its agent is back")
         machine.start(*rng.sample(cluster.others(machine), rng.randint(0, 1)))
         cluster.run(rng.uniform(0, 3))
+
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + SUSPICION + SPREAD + SYNC)
 
 
@@ -393,6 +411,7 @@ def one_moves(cluster: Cluster) -> None:
     """
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(4, 7))
+
     machine = rng.choice(machines)
     crashes = rng.random() < 0.5
     if crashes:
@@ -403,12 +422,14 @@ def one_moves(cluster: Cluster) -> None:
     cluster.run(rng.choice((0, rng.uniform(0, 2), rng.uniform(0, 30), rng.uniform(60, 120))))
     if not crashes and rng.random() < 0.3:
         cluster.converge(cluster.others(machine), within=SPREAD + SYNC, gone=[machine.name])
+
     if rng.random() < 0.3:
         cluster.report(f"{machine.name} has an empty disk")
         machine.disk.content = None
     machine.move(cluster.place())
     cluster.report(f"{machine.name} comes back at {machine.at}")
     machine.start(rng.choice(cluster.others(machine)))
+
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + STREAM + 2 * PROBE + SUSPICION + SPREAD + SYNC)
 
 
@@ -423,44 +444,68 @@ def some_are_forgotten(cluster: Cluster) -> None:
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(5, 7))
     *lost, away, first, second = rng.sample(machines, rng.randint(4, 5))
-    cut_off = rng.random() < 0.3
-    if cut_off:
+
+    is_cut_off = rng.random() < 0.3
+    if is_cut_off:
         cluster.report(f"{', '.join(machine.name for machine in lost)} cut off")
         cluster.cut(*lost)
     else:
         for machine in lost:
-            if rng.random() < 0.5:
-                cluster.report(f"{machine.name} crashes")
-                machine.crash()
-            else:
-                stop(cluster, machine)
+            _crash_or_stop(cluster, machine)
     if rng.random() < 0.7:
         cluster.report(f"{away.name} crashes")
         away.crash()
     cluster.run(rng.choice((rng.uniform(0, 20), PROBE + SUSPICION, rng.uniform(60, 200))))
-    back: list[SimulatedMachine] = []
-    for operator in rng.sample((first, second), rng.randint(1, 2)):
-        for machine in lost:
-            cluster.report(f"{operator.name}: forget {machine.name}")
-            operator.forget(machine.name)
-            if not cut_off and machine not in back and rng.random() < 0.4:
-                cluster.run(rng.choice((0.0, rng.uniform(0, 1), rng.uniform(0, 10))))
-                cluster.report(f"{machine.name} starts again")
-                machine.start()
-                back.append(machine)
-        cluster.run(rng.choice((0.0, rng.uniform(0, 3))))
+
+    operators = rng.sample((first, second), rng.randint(1, 2))
+    restarted = _forget_and_restart_some(cluster, operators, lost, is_cut_off=is_cut_off)
     if away.life is None:
         away.start()
-    gone = [] if cut_off else [machine for machine in lost if machine not in back]
+
+    gone = [] if is_cut_off else [machine for machine in lost if machine not in restarted]
     there = [machine for machine in machines if machine not in gone]
     bound = GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC
     cluster.calm()
     cluster.converge(there, within=bound)
+
     for machine in gone:  # an operator who was too early got an error, because the member was still alive
         first.forget(machine.name)
     names = {machine.name for machine in gone}
     cluster.converge(there, within=SPREAD + SYNC, gone=names)
-    for machine in there:
+    _expect_forgotten(cluster, there, names)
+
+
+def _crash_or_stop(cluster: Cluster, machine: SimulatedMachine) -> None:
+    if cluster.rng.random() < 0.5:
+        cluster.report(f"{machine.name} crashes")
+        machine.crash()
+    else:
+        stop(cluster, machine)
+
+
+def _forget_and_restart_some(
+    cluster: Cluster, operators: Sequence[SimulatedMachine], lost: Sequence[SimulatedMachine], *, is_cut_off: bool
+) -> list[SimulatedMachine]:
+    """Let each operator forget each of the `lost` machines, and return those that were started again meanwhile.
+    Machines that are only cut off still run, so none of them is started."""
+    rng = cluster.rng
+    restarted: list[SimulatedMachine] = []
+    for operator in operators:
+        for machine in lost:
+            cluster.report(f"{operator.name}: forget {machine.name}")
+            operator.forget(machine.name)
+            if not is_cut_off and machine not in restarted and rng.random() < 0.4:
+                cluster.run(rng.choice((0.0, rng.uniform(0, 1), rng.uniform(0, 10))))
+                cluster.report(f"{machine.name} starts again")
+                machine.start()
+                restarted.append(machine)
+        cluster.run(rng.choice((0.0, rng.uniform(0, 3))))
+    return restarted
+
+
+def _expect_forgotten(cluster: Cluster, machines: Sequence[SimulatedMachine], names: set[str]) -> None:
+    """Check that no machine has any of these names in its memory or in its hosts file. Raises Fault otherwise."""
+    for machine in machines:
         if strays := machine.known_names & names:
             raise Fault(f"{machine.name} still remembers {sorted(strays)}")
         strays = names.intersection(name for _, name in machine.system.hosts.lines)
@@ -487,6 +532,7 @@ def names_collide(cluster: Cluster) -> None:
     machines = [cluster.add(name) for name in names]
     rivals = machines[: len(machines) // 2 + 1]
     cluster.report(f"of {', '.join(names)} the first meet on one address")
+
     if rng.random() < 0.5:
         alone = rng.sample(machines, len(machines) // 2)
         cluster.report(f"{', '.join(machine.name for machine in alone)} cut off")
@@ -494,10 +540,12 @@ def names_collide(cluster: Cluster) -> None:
     for machine in rng.sample(machines, len(machines)):
         machine.start(*cluster.others(machine))
         cluster.run(rng.choice((0, rng.uniform(0, 2), rng.uniform(0, 10))))
+
     bound = GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + 2 * SPREAD + MOVES + SYNC
     cluster.run(rng.uniform(0, 20))
     cluster.calm()
     cluster.converge(machines, within=bound)
+
     for _ in range(rng.randint(1, 3)):
         machine = rng.choice(rivals)
         match rng.choice(("crash", "empty", "restart", "cut")):
@@ -516,6 +564,7 @@ def names_collide(cluster: Cluster) -> None:
                     machine.disk.content = None
                 machine.start(*cluster.others(machine))
         cluster.run(rng.choice((0, rng.uniform(0, 5))))
+
     cluster.calm()
     cluster.converge(machines, within=bound)
 
@@ -551,6 +600,7 @@ def keys_change(cluster: Cluster) -> None:
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(3, 7))
     bound = GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC
+
     commands = rng.randint(0, 2)
     for _ in range(rng.randint(1, 4)):
         machine = rng.choice(machines)
@@ -559,6 +609,7 @@ def keys_change(cluster: Cluster) -> None:
             cluster.report(f"{machine.name}: key rotate")
             machine.rotate(3600)
             cluster.run(rng.choice((0.0, rng.uniform(0, 1), rng.uniform(0, 10))))
+
         match rng.choice(("crash", "empty", "restart", "cut", "full", "nothing")):
             case "restart":
                 restart(cluster, machine, *cluster.others(machine))
@@ -576,9 +627,12 @@ def keys_change(cluster: Cluster) -> None:
                 if how == "empty":
                     machine.disk.content = None
                 machine.start(*cluster.others(machine))
+
         cluster.run(rng.choice((rng.uniform(0, 1), rng.uniform(0, 20), rng.uniform(60, 200))))
+
     cluster.calm()
     cluster.converge(machines, within=bound, stable_for=0)  # a rotation may not be finished
+
     last = rng.choice(machines)
     before = _primaries(machines)
     cluster.report(f"{last.name}: key rotate, the last time")
@@ -588,6 +642,7 @@ def keys_change(cluster: Cluster) -> None:
     )
     cluster.run(2 * MIN_APPLY_INTERVAL_S)  # a member saves a key before it announces it
     cluster.converge(machines, within=SPREAD + SYNC)
+
     assert last.keys is not None
     if last.keys.primary.grace > 60:  # the key was announced before, with a long grace period
         return
@@ -610,10 +665,12 @@ def keys_are_invented(cluster: Cluster) -> None:
     cluster.forged = True
     machines = start_mesh(cluster, rng.randint(3, 6))
     attacker = cluster.place()
+
     for _ in range(rng.randint(1, 5)):
         _invent_keys(cluster, attacker, machines)
         cluster.run(rng.choice((0, rng.uniform(0, 5))))
         machine = rng.choice(machines)
+
         match rng.choice(("crash", "blackout", "restart", "cut", "calm", "rotate", "nothing")):
             case "crash" | "blackout" as how:
                 crashed = [machine] if how == "crash" else machines
@@ -625,6 +682,7 @@ def keys_are_invented(cluster: Cluster) -> None:
                     other.start(*cluster.others(other))
             case "restart":
                 restart(cluster, machine, *cluster.others(machine))
+
             case "cut":
                 alone = rng.sample(machines, len(machines) // 2)
                 cluster.report(f"{', '.join(other.name for other in alone)} cut off")
@@ -634,13 +692,16 @@ def keys_are_invented(cluster: Cluster) -> None:
             case "rotate":
                 cluster.report(f"{machine.name}: key rotate")
                 machine.rotate(rng.choice((60, 3600)))
+
         cluster.run(rng.choice((rng.uniform(0, 20), rng.uniform(60, 200))))
+
     cluster.calm()
     cluster.converge(
         machines,
         within=GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC,
         stable_for=0,
     )
+
     before = _primaries(machines)
     last = rng.choice(machines)
     cluster.report(f"{last.name}: key rotate, the last time")
@@ -656,26 +717,33 @@ def keys_are_invented(cluster: Cluster) -> None:
 def _invent_keys(cluster: Cluster, attacker: Endpoint, machines: Sequence[SimulatedMachine]) -> None:
     """Send new keys to some machines or to all, in datagrams under the key of each."""
     rng = cluster.rng
-    epochs = {
-        "old": lambda today, _: rng.randint(1, today),
-        "new": lambda today, number: today + number,
-        "future": lambda today, number: today + MAX_CLOCK_SKEW_S - number,
-    }
-    kinds = rng.choice((("old",), ("new",), ("future",), tuple(epochs)))
+    kinds = rng.choice((("old",), ("new",), ("future",), ("old", "new", "future")))
     phases = rng.choice(((KeyPhase.USED,), (KeyPhase.INSTALLED,), tuple(KeyPhase)))
-    grace, count = rng.choice((0, 3600, 0xFFFF_FFFF)), rng.choice((1, 11, 30))
+    grace = rng.choice((0, 3600, 0xFFFF_FFFF))
+    count = rng.choice((1, 11, 30))
     victims = rng.sample(machines, rng.randint(1, len(machines)))
     names = ", ".join(machine.name for machine in victims)
     cluster.report(f"attack: {count} {'/'.join(kinds)} keys for each of {names}")
+
     for machine in victims:
+        if machine.node is None:
+            continue
         today = int(machine.calendar())
-        for number in range(count if machine.node is not None else 0):
-            assert machine.node is not None
-            epoch = epochs[rng.choice(kinds)](today, number)
+        for number in range(count):
+            epoch = _invent_epoch(rng, rng.choice(kinds), today, number)
             record = KeyRecord(rng.randbytes(CLUSTER_KEY_SIZE), epoch, grace, rng.choice(phases))
             message = encode(UserMessage(encode_extensions([record])))
             packet = encrypt_packet([message], machine.node.keyring, rng.randbytes(NONCE_SIZE))
             cluster.underlay.send_datagram(attacker, machine.at, packet)
+
+
+def _invent_epoch(rng: Random, kind: str, today: int, number: int) -> int:
+    """Return an "old", "new" or "future" epoch for the key with this number."""
+    if kind == "old":
+        return rng.randint(1, today)
+    if kind == "new":
+        return today + number
+    return today + MAX_CLOCK_SKEW_S - number
 
 
 def _primaries(machines: Sequence[SimulatedMachine]) -> set[bytes]:
@@ -695,12 +763,14 @@ def kernels_refuse(cluster: Cluster) -> None:
     """
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(4, 6))
+
     away: SimulatedMachine | None = None
     for _ in range(rng.randint(4, 8)):
         machine = rng.choice(machines)
         match rng.choice(("refuse", "disk", "meddle", "go")):
             case "refuse" if machine.helper is not None and machine.helper.is_configured:
-                steps, seconds = rng.randint(0, 4), rng.uniform(0.5, 8)
+                steps = rng.randint(0, 4)
+                seconds = rng.uniform(0.5, 8)
                 cluster.report(f"{machine.name}: after {steps} steps its kernel refuses for {seconds:.1f} s")
                 machine.helper.refuse(steps, seconds)
             case "disk":
@@ -708,6 +778,7 @@ def kernels_refuse(cluster: Cluster) -> None:
                 cluster.report(f"{machine.name}: its disk is {'full' if machine.disk.is_full else 'free again'}")
             case "meddle" if machine.helper is not None:
                 cluster.report(f"{machine.name}: somebody {machine.helper.disturb()}")
+
             case "go" if away is None:
                 away = machine
                 cluster.report(f"{away.name} crashes")
@@ -718,11 +789,13 @@ def kernels_refuse(cluster: Cluster) -> None:
                 away = None
             case _:
                 pass
+
         cluster.run(rng.uniform(0.1, 6))
         for lost in machines:
             if lost is not away and lost.life is None:
                 cluster.report(f"{lost.name}: its service manager starts it again")
                 lost.start(*cluster.others(lost))
+
     if away is not None:
         away.start(rng.choice(cluster.others(away)))
     cluster.calm()
@@ -793,6 +866,7 @@ def everything(cluster: Cluster) -> None:
     for machine in machines:
         machine.start(*cluster.others(machine))
     cluster.converge(machines, within=GREETING + join_wait(GREETING) + STREAM + SUSPICION + 2 * SPREAD + MOVES + SYNC)
+
     commands = rng.randint(0, 2)
     until = cluster.now + rng.uniform(20, 60)
     while cluster.now < until:
@@ -811,11 +885,13 @@ def everything(cluster: Cluster) -> None:
             case _:
                 _trouble(cluster, machines)
         cluster.run(rng.uniform(0.2, 4))
+
     _calm_and_start(cluster, machines)
     found = GREETING + 2 * PROBE + RETRY + STREAM + 2 * SUSPICION + SPREAD
     cluster.converge(
         machines, within=found + MOVES + SPREAD + SYNC + 60, stable_for=0
     )  # a rotation may not be finished
+
     before = _primaries(machines)
     last = rng.choice(machines)
     cluster.report(f"{last.name}: key rotate, the last time")
@@ -840,6 +916,7 @@ def _calm_and_start(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> N
 def _trouble(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> None:
     rng = cluster.rng
     machine = rng.choice(machines)
+
     match rng.choice(
         ("crash", "kill", "signal", "stop", "start", "start", "pause", "slow", "cut", "weather", "refuse", "clock")
     ):
@@ -849,7 +926,8 @@ def _trouble(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> None:
         case "kill" if machine.life is not None:
             process = rng.choice(("agent", "helper"))
             cluster.report(f"{machine.name}: its {process} is killed")
-            machine.kill_agent() if process == "agent" else machine.kill_helper()
+            kill = machine.kill_agent if process == "agent" else machine.kill_helper
+            kill()
         case "signal" if machine.life is not None:
             cluster.report(f"{machine.name}: its agent is told to stop")
             machine.stop_agent()
@@ -859,6 +937,7 @@ def _trouble(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> None:
         case "start" if machine.life is None:
             cluster.report(f"{machine.name} is started")
             machine.start(*rng.sample(cluster.others(machine), rng.randint(0, 2)))
+
         case "pause":
             seconds = rng.uniform(0.2, 8)
             cluster.report(f"{machine.name} stands still for {seconds:.1f} s")
@@ -867,14 +946,17 @@ def _trouble(cluster: Cluster, machines: Sequence[SimulatedMachine]) -> None:
             effort = rng.choice((0.0, rng.uniform(0.001, 0.05)))
             cluster.report(f"{machine.name} takes {effort * 1000:.0f} ms for each input")
             machine.slow(effort)
+
         case "cut":
             alone = rng.sample(machines, rng.randint(0, len(machines) // 2))
             cluster.report(f"cut off: {[machine.name for machine in alone]}")
             cluster.cut(*alone, inward=rng.random() < 0.8)
         case "weather":
-            cluster.weather.loss, cluster.weather.duplicate = rng.uniform(0, 0.3), rng.uniform(0, 0.3)
+            cluster.weather.loss = rng.uniform(0, 0.3)
+            cluster.weather.duplicate = rng.uniform(0, 0.3)
             cluster.weather.stray = rng.uniform(0, 0.2)
             cluster.report(f"{cluster.weather.loss:.2f} of datagrams are lost")
+
         case "refuse" if machine.helper is not None and machine.helper.is_configured:
             cluster.report(f"{machine.name}: its kernel refuses")
             machine.helper.refuse(rng.randint(0, 3), rng.uniform(0.5, 5))

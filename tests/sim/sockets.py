@@ -69,20 +69,25 @@ class Ports:
         if self._factory is None and not is_dialled:  # until they are served, the kernel keeps streams and their data
             self._backlog.append(event)
             return
+
         match event:
             case StreamAccepted(number, source, local_ip) if self._factory is not None:
                 here = (str(local_ip), 0) if self.udp.notes_destinations else None
                 self._open(number, self._factory, (str(source), 0), here)
             case StreamConnected(number):
-                if (dial := self._dials.get(number)) is not None and not dial.done():
+                dial = self._dials.get(number)
+                if dial is not None and not dial.done():
                     dial.set_result(None)
             case StreamData(number, data):
-                if (transport := self._transports.get(number)) is not None:
+                transport = self._transports.get(number)
+                if transport is not None:
                     transport.receive(data)
             case StreamEnded(number, reason):
-                if (dial := self._dials.get(number)) is not None and not dial.done():
+                dial = self._dials.get(number)
+                if dial is not None and not dial.done():
                     dial.set_exception(ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused"))
-                elif (transport := self._transports.pop(number, None)) is not None:
+                elif number in self._transports:
+                    transport = self._transports.pop(number)
                     transport.lose(ConnectionResetError(errno.ECONNRESET, reason) if reason else None)
 
     def _open(
@@ -118,12 +123,12 @@ class Ports:
     def has_address(self, ip: Address) -> bool:
         return ip == self.at.ip
 
-    def send_into_tunnel(self, to: Address, own: Address) -> bool:
+    def send_into_tunnel(self, to: Address, own_addr: Address) -> bool:
         """Return False, because tunnels carry no packets on the flat network."""
         return False
 
     def connect_on_loopback(self, port: int) -> Any:
-        """Raise OSError, because there is no WireGuard to talk to on the flat network."""
+        """Refuse to connect, because there is no WireGuard to talk to on the flat network. Always raises OSError."""
         raise OSError(errno.ENETUNREACH, "Network is unreachable")
 
     async def connect(self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> tuple[Any, Any]:

@@ -111,7 +111,8 @@ class _ToProcess(logging.Handler):
         process = _process()
         process.log_lines.append(LogLine(process.get_uptime(), record.levelno, record.getMessage()))
         if self._report is not None:
-            level, text = record.levelname.lower(), record.getMessage()
+            level = record.levelname.lower()
+            text = record.getMessage()
             self._report(f"{process.get_uptime() - START:9.3f}      {process.name}: {level}: {text}")
 
 
@@ -125,7 +126,7 @@ _EVERYWHERE: Final = {
     "find_source_address": lambda to: _network().find_source(to),
     "is_broadcast": lambda _: False,
     "is_of_this_host": lambda ip: _network().has_address(ip),
-    "send_into_tunnel": lambda to, own: _network().send_into_tunnel(to, own),
+    "send_into_tunnel": lambda to, own_addr: _network().send_into_tunnel(to, own_addr),
     "connect_on_loopback": lambda port: _network().connect_on_loopback(port),
     "read_interface_index": lambda _: TUNNEL_INDEX,
 }
@@ -145,13 +146,17 @@ _IN_ONE_MODULE: Final = {
 def virtual_system(*, level: int = logging.WARNING, report: Callable[[str], None] | None = None) -> Iterator[None]:
     """Run agents in virtual time. Keep their log messages from `level` on, and pass them to `report`."""
     log = logging.getLogger("agent")
-    handler, before, propagates = _ToProcess(report), log.level, log.propagate
+    handler = _ToProcess(report)
+    former_level = log.level
+    propagates = log.propagate
+
     with ExitStack() as replaced:
         for module in [module for name, module in sys.modules.items() if name.startswith(_PACKAGES)]:
             for name in _EVERYWHERE.keys() & vars(module).keys():
                 replaced.enter_context(patch.object(module, name, _EVERYWHERE[name]))
         for name, what in _IN_ONE_MODULE.items():
             replaced.enter_context(patch(f"wesher.agent.{name}", what))
+
         log.addHandler(handler)
         log.setLevel(level)
         log.propagate = False
@@ -159,5 +164,5 @@ def virtual_system(*, level: int = logging.WARNING, report: Callable[[str], None
             yield
         finally:
             log.removeHandler(handler)
-            log.setLevel(before)
+            log.setLevel(former_level)
             log.propagate = propagates
