@@ -103,10 +103,12 @@ def test_a_falling_incarnation_is_a_fault(monkeypatch):
 
 def test_a_restart_with_the_saved_incarnation_is_a_fault(monkeypatch):
     """The other members would take the new announcement for a repetition of an old one."""
-    monkeypatch.setattr(
-        "wesher.agent.core.choose_first_incarnation",
-        lambda saved, name, now: own.incarnation if (own := saved.get_local_node(name)) is not None else now,
-    )
+
+    def choose_saved_incarnation(saved, name, now):
+        saved_node = saved.get_local_node(name)
+        return saved_node.incarnation if saved_node is not None else now
+
+    monkeypatch.setattr("wesher.agent.core.choose_first_incarnation", choose_saved_incarnation)
     assert ends_with_fault("a new life begins at", "some_crash")
 
 

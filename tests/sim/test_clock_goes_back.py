@@ -131,13 +131,16 @@ def test_a_snapshot_gets_back_in_although_the_others_remember_a_far_higher_incar
     """They have no tunnel through which to tell it. If the hub is restored too, only a hidden node remembers."""
     world = start(cluster, Kind.HOME, Kind.HOME, has_owner=has_owner, blocks_udp=blocks_udp)
     board = world.computers[-1]
-    snapshots = {one: one.disk.content for one in ([world.hub, board] if with_hub else [board])}
+    restored = [world.hub, board] if with_hub else [board]
+    snapshots = {computer: computer.disk.content for computer in restored}
+
     boot(world, board, 30 * DAY_S)
     reach_all(world, board)
     board.power_off()
     board.step_clock(-30 * DAY_S)
     board.host.site.renumber()
     cluster.run(IDLE_S)
+
     if with_hub:
         world.hub.power_off()
     for computer, snapshot in snapshots.items():

@@ -60,7 +60,9 @@ class Gateways:
 
     def _look(self) -> Iterator[str]:
         helper = self.member.helper
-        for peer in helper.peers if helper is not None else ():
+        if helper is None:
+            return
+        for peer in helper.peers:
             if peer.subnets and self.used[-1:] != [peer.name]:
                 self.used.append(peer.name)
         yield from ()

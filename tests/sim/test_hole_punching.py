@@ -268,11 +268,13 @@ def test_no_direct_keeps_the_public_address_from_the_peer(cluster: Cluster, is_s
     crossed: list[Packet] = []
 
     def note(sender: Host, receiver: Host, packet: Packet) -> bool:
-        crossed.extend([packet] * ({sender, receiver} == {pair.one.host, pair.other.host}))
+        if {sender, receiver} == {pair.one.host, pair.other.host}:
+            crossed.append(packet)
         return False
 
     pair.world.cut(note)
-    traffic = Traffic(*(pair.one, pair.other)[:: 1 if is_sender else -1], 0.1)
+    source, to = (pair.one, pair.other) if is_sender else (pair.other, pair.one)
+    traffic = Traffic(source, to, 0.1)
     cluster.run(80)
     assert (crossed, traffic.list_pauses()) == ([], [])
     assert pair.reasons == ["disabled", "declined"]

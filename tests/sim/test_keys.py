@@ -11,6 +11,7 @@ from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
 from wesher.common.state.cluster_keys import MAX_HELD_KEYS, MIN_GRACE_S
 from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.extensions import KeyPhase, KeyRecord, encode_extensions
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.messages import UserMessage
@@ -33,6 +34,17 @@ def get_primary_key(machine: SimulatedMachine) -> bytes:
     """Return the primary key of the machine."""
     assert machine.keys is not None
     return machine.keys.primary.key
+
+
+def fill_keyring(cluster: Cluster, sender: Endpoint, machine: SimulatedMachine, phase: KeyPhase) -> None:
+    """Send the machine one datagram with as many invented keys as its ring has room for."""
+    records = [
+        KeyRecord(cluster.rng.randbytes(32), int(machine.calendar()) + number, 0, phase)
+        for number in range(MAX_HELD_KEYS - 1)
+    ]
+    messages = [encode(UserMessage(encode_extensions([record]))) for record in records]
+    packet = encrypt_packet(messages, Keyring([KEY]), cluster.rng.randbytes(12))
+    cluster.underlay.send_datagram(sender, machine.at, packet)
 
 
 @pytest.mark.guards("F-53")
@@ -96,25 +108,16 @@ def test_members_have_a_common_key_after_a_member_has_sent_other_keys_to_each(se
         insider = cluster.place()
         cluster.add_check(lambda: (f"{m.name} has lost a member" for m in machines if not sees_all(m, len(machines))))
         for machine in machines:
-            records = [
-                KeyRecord(cluster.rng.randbytes(32), int(machine.calendar()) + number, 0, phase)
-                for number in range(MAX_HELD_KEYS - 1)
-            ]
-            packet = encrypt_packet(
-                [encode(UserMessage(encode_extensions([record]))) for record in records],
-                Keyring([KEY]),
-                cluster.rng.randbytes(12),
-            )
-            cluster.underlay.send_datagram(insider, machine.at, packet)
+            fill_keyring(cluster, insider, machine, phase)
         cluster.run(seconds)
         before = {get_primary_key(machine) for machine in machines}
 
+        def has_new_common_key() -> bool:
+            primary_keys = {get_primary_key(machine) for machine in machines}
+            return len(primary_keys) == 1 and primary_keys.isdisjoint(before)
+
         machines[0].rotate(MIN_GRACE_S)
-        cluster.until(
-            lambda: len(now := {get_primary_key(machine) for machine in machines}) == 1 and now.isdisjoint(before),
-            within=MAX_HEALING_S,
-            what="everybody has the operator's key",
-        )
+        cluster.until(has_new_common_key, within=MAX_HEALING_S, what="everybody has the operator's key")
         cluster.converge(machines, within=MAX_SPREAD_S, stable_for=MIN_GRACE_S + 10)
         for machine in machines:
             assert machine.keys is not None

@@ -11,7 +11,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.second_day import World
-from tests.sim.world.traffic import Traffic
+from tests.sim.world.traffic import Traffic, list_all_pauses
 from wesher.admin.settings.trial import WAIT_S
 from wesher.owner.commands.turns import TURN_SIZES
 
@@ -42,7 +42,8 @@ def test_a_whole_turn_restarts_without_interrupting_direct_tunnels(cluster: Clus
     world.set_up()
 
     rng = world.rng
-    servers, laptops = world.computers[:public], world.computers[public:]
+    servers = world.computers[:public]
+    laptops = world.computers[public:]
     direct = [Traffic(laptop, rng.choice(servers)) for laptop in laptops]
     direct += [Traffic(*rng.sample(servers, 2)) for _ in range(public)]
     others = [Traffic(*rng.sample(laptops, 2)) for _ in range(hidden)]
@@ -58,5 +59,5 @@ def test_a_whole_turn_restarts_without_interrupting_direct_tunnels(cluster: Clus
     assert [problem for computer in world.computers for problem in computer.list_problems()] == [], "it would roll back"
     world.expect_healing()
     cluster.run(60)
-    assert [pause for traffic in direct for pause in traffic.list_pauses()] == []
-    assert [pause for traffic in others for pause in traffic.list_pauses(MAX_RELAYED_PAUSE_S)] == []
+    assert list_all_pauses(direct) == []
+    assert list_all_pauses(others, MAX_RELAYED_PAUSE_S) == []

@@ -12,7 +12,7 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Line, Packet, Site
 from tests.sim.world.second_day import HEAL_WITHIN_S, World
-from tests.sim.world.traffic import Traffic
+from tests.sim.world.traffic import Traffic, list_all_pauses
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.mesh.paths.mtu import AVOID_S
 from wesher.agent.tunnels.size_tests import SizeTester
@@ -129,13 +129,15 @@ def test_without_a_wide_path_small_packets_pass_and_the_mtu_in_the_report_helps(
 ) -> None:
     world = World(cluster, Kind.PUBLIC, IPV4)
     servers = [world.hub, *(add(world, Kind.PUBLIC, IPV4) for _ in range(public_nodes - 1))]
-    laptop, nas = add(world, Kind.HOME, IPV4), add(world, Kind.HOME, IPV4, is_symmetric=True)
+    laptop = add(world, Kind.HOME, IPV4)
+    nas = add(world, Kind.HOME, IPV4, is_symmetric=True)
     get_site(laptop).line = Line(1404, 1404)
     world.set_up()
+
     small = [Traffic(laptop, other) for other in (*servers, nas)]
     cluster.run(150)
-    assert [pause for traffic in small for pause in traffic.list_pauses(3)] == []
-    assert laptop.list_problems() == [Fault.NO_WIDE_PATH.encode(",".join(one.name for one in servers), 1344)]
+    assert list_all_pauses(small, 3) == []
+    assert laptop.list_problems() == [Fault.NO_WIDE_PATH.encode(",".join(server.name for server in servers), 1344)]
 
     for computer in (laptop, *servers):
         world.stop(computer)
@@ -145,7 +147,7 @@ def test_without_a_wide_path_small_packets_pass_and_the_mtu_in_the_report_helps(
     cluster.run(HEAL_WITHIN_S)
     large = download(nas, laptop), download(laptop, world.hub)
     cluster.run(HEAL_WITHIN_S)
-    assert [pause for traffic in large for pause in traffic.list_pauses(1.5)] == []
+    assert list_all_pauses(large, 1.5) == []
     assert_no_problems(world)
 
 

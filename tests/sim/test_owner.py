@@ -128,12 +128,14 @@ def test_instances_that_come_and_go_leave_nothing_behind():
         world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
         world.add_computer(world.add_site(Kind.HOME, (4,)))
         world.set_up()
+
         for _ in range(5):
             instance = world.launch()
             world.expect_healing()
             world.terminate(instance)
         cluster.run(30)
         assert [computer.check_status() for computer in world.computers] == [[], []]
+
         cluster.run(FORGET_TRANSIENT_AFTER_S + 1.5 * MAX_DELAY_AFTER_LEAVE_S)  # until the next attempt, with jitter
         for computer, other in permutations(world.computers):
             assert _list_memories(computer) == {
@@ -141,7 +143,7 @@ def test_instances_that_come_and_go_leave_nothing_behind():
                 "known nodes": [other.name],
                 "ended incarnations": [],
                 "statements": 3,  # two certificates and the token
-                "revocation_sources": [other.node_key] * (other is world.hub),
+                "revocation_sources": [other.node_key] if other is world.hub else [],
                 "peers": [other.node_key],
             }
         cluster.end()
@@ -149,11 +151,14 @@ def test_instances_that_come_and_go_leave_nothing_behind():
 
 def _list_memories(computer: Computer) -> dict[str, object]:
     saved = computer.disk.load()
+    members = {member.name for member in computer.node.members()}
+    known_nodes = [node.name for node in saved.nodes]
+    revocation_sources = [source.public_key for source in saved.revocation_sources]
     return {
-        "members": {member.name for member in computer.node.members()},
-        "known nodes": [node.name for node in saved.nodes],
+        "members": members,
+        "known nodes": known_nodes,
         "ended incarnations": list(saved.ended_incarnations),
         "statements": len(saved.statements),
-        "revocation_sources": [source.public_key for source in saved.revocation_sources],
+        "revocation_sources": revocation_sources,
         "peers": list(computer.helper.device.peers),
     }

@@ -25,13 +25,15 @@ def test_no_live_member_is_declared_dead_on_a_bad_line(size, seconds):
     assert quiet(7, SwimConfig.mesh(), size, seconds, streams=False).false_deaths == 0
 
 
+def run_starved(profile, how):
+    return [starved(seed, SwimConfig.profile(profile), how, size=10, seconds=40) for seed in range(8)]
+
+
 @pytest.mark.parametrize("how", ["halting", "late"])
 def test_slow_members_are_not_declared_dead(how):
     """Compared with memberlist's LAN profile, fewer live members are suspected, and real deaths are known sooner."""
-    mesh, lan = (
-        [starved(seed, SwimConfig.profile(name), how, size=10, seconds=40) for seed in range(8)]
-        for name in ("mesh", "lan")
-    )
+    mesh = run_starved("mesh", how)
+    lan = run_starved("lan", how)
     assert {(run.false_deaths, run.starved_deaths, run.mended) for run in mesh} == {(0, 0, True)}
     assert sum(run.false_suspicions for run in mesh) < sum(run.false_suspicions for run in lan)
     assert fmean(run.all for run in mesh) < fmean(run.all for run in lan)

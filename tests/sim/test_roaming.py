@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind, Site
 from tests.sim.world.second_day import World
-from tests.sim.world.traffic import Traffic
+from tests.sim.world.traffic import Traffic, list_all_pauses
 from wesher.agent.address.uplink import REPORT_BURST, REPORT_INTERVAL_S
 
 pytestmark = pytest.mark.full
@@ -161,18 +161,21 @@ PATHS = {"punched": {}, "relayed": {"is_symmetric": True}, "over TCP": {"blocks_
 @pytest.mark.parametrize(
     ("event", "path", "round_trip_s"),
     [
-        *((flap_the_route, path, round_trip_s) for path in PATHS for round_trip_s in (0.03, 0.3)),
-        *((event, "punched", 0.03) for event in (step_the_clock, flap_the_route_in_the_past, stall_the_agent)),
+        *product([flap_the_route], PATHS, [0.03, 0.3]),
+        (step_the_clock, "punched", 0.03),
+        (flap_the_route_in_the_past, "punched", 0.03),
+        (stall_the_agent, "punched", 0.03),
     ],
 )
 def test_a_false_alarm_costs_no_packet_and_no_session(
     cluster: Cluster, event: Event, path: str, round_trip_s: float
 ) -> None:
     world, laptop = start_mesh(cluster, round_trip_s, **PATHS[path])
-    pings, handshakes = start_pings(world), dict(laptop.system.device.handshakes)
+    pings = start_pings(world)
+    handshakes = dict(laptop.system.device.handshakes)
     event(world, laptop)
     cluster.run(3)
-    assert [pause for one in pings for pause in one.list_pauses()] == []
+    assert list_all_pauses(pings) == []
     assert laptop.system.device.handshakes == handshakes
 
 

@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from privhelper.addressing import derive
+from privhelper.addressing import Address, Network, derive
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
@@ -109,13 +109,24 @@ def test_nobody_asks_a_revoked_contact_for_its_address(world: World, monkeypatch
     assert asked == {hub.node.me.endpoint}
 
 
+def find_instance_name(net: Network, address: Address) -> str:
+    """Return the first of the names web-0, web-1 … that leads to this overlay address."""
+    names = (f"web-{number}" for number in count())
+    return next(name for name in names if derive(net, name.encode(), 0) == address)
+
+
 @pytest.mark.guards("F-116")
 def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_for_another(world: World) -> None:
     """A failed node keeps its tunnel for a while, and its address too as long as that tunnel works."""
-    cluster, hub, net = world.cluster, world.hub, world.cluster.overlay_net
-    wanted, token = derive(net, b"db3", 0), Owner(b"t" * 32, net)
-    name = next(name for number in count() if derive(net, (name := f"web-{number}").encode(), 0) == wanted)
-    squatter, rightful = (world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=one) for one in (name, "db3"))
+    cluster = world.cluster
+    hub = world.hub
+    net = world.cluster.overlay_net
+    wanted = derive(net, b"db3", 0)
+    token = Owner(b"t" * 32, net)
+    name = find_instance_name(net, wanted)
+
+    squatter = world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=name)
+    rightful = world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name="db3")
     squatter.contacts = rightful.contacts = [str(hub.node.me.endpoint.ip)]
     squatter.use_token(cluster.owner, token, "web-", net)
     squatter.power_on()
@@ -124,7 +135,7 @@ def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_f
     cluster.run(20)
 
     def list_holders() -> list[str]:
-        return [one.name for one in hub.agent.tunnels.peer_sync.active_peers.values() if one.overlay_addr == wanted]
+        return [peer.name for peer in hub.agent.tunnels.peer_sync.active_peers.values() if peer.overlay_addr == wanted]
 
     assert list_holders() == [name]
     cluster.publish(hub, rightful.get_certificate(cluster.owner))

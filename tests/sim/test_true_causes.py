@@ -67,8 +67,11 @@ def test_a_leave_does_not_hide_a_later_failure(cluster: Cluster):
 
 
 def count_conflict_warnings(world: World) -> int:
-    lines = (line for computer in world.computers for loop in computer.loops for line in loop.log_lines)
-    return sum("two nodes have the name" in line.text for line in lines)
+    warnings = 0
+    for computer in world.computers:
+        for loop in computer.loops:
+            warnings += sum("two nodes have the name" in line.text for line in loop.log_lines)
+    return warnings
 
 
 def test_a_node_that_crashes_and_returns_at_another_address_is_no_namesake(cluster: Cluster):
