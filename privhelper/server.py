@@ -172,7 +172,7 @@ class Server:
             self._handle_replaced_hosts_file()
 
     def _attach_agent(self, agent: socket.socket) -> None:
-        agent.setblocking(False)
+        agent.setblocking(False)  # noqa: FBT003 - it takes no keywords
         refuse_passed_fds(agent)
         self.agent = agent
         # A new agent reads everything anyway, so it needs no news before its first request.

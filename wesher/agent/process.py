@@ -139,10 +139,10 @@ async def _run(config: AgentConfig) -> None:
 def _adopt_sockets(count: int) -> _Sockets:
     """Return the `count` sockets that this process has inherited. Gossip's two come first."""
     udp, tcp, *optional_sockets = (socket.socket(fileno=FIRST_SOCKET_FD + i) for i in range(count))
-    udp.setblocking(False)
+    udp.setblocking(False)  # noqa: FBT003 - it takes no keywords
     metrics_listeners = [sock for sock in optional_sockets if sock.type == socket.SOCK_STREAM]
     relay_udp = next((sock for sock in optional_sockets if sock.type == socket.SOCK_DGRAM), udp)
-    relay_udp.setblocking(False)
+    relay_udp.setblocking(False)  # noqa: FBT003 - it takes no keywords
     return _Sockets(udp, tcp, relay_udp, metrics_listeners)
 
 

@@ -155,7 +155,7 @@ async def _run_health_check(route: Route) -> bool:
     """Return whether the health-check host of `route` accepts or refuses a TCP connection within INTERVAL_S."""
     family = socket.AF_INET if route.network.version == 4 else socket.AF_INET6
     with socket.socket(family, socket.SOCK_STREAM) as sock:
-        sock.setblocking(False)
+        sock.setblocking(False)  # noqa: FBT003 - it takes no keywords
         # Delay the handshake's last ACK, and close with a reset, so that the host's service never sees a connection.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)

@@ -157,7 +157,7 @@ class OwnPort:
 
     def __enter__(self) -> Self:
         if self._tcp is not None:
-            self._tcp.setblocking(True)
+            self._tcp.setblocking(True)  # noqa: FBT003 - it takes no keywords
             self._thread.start()
         return self
 

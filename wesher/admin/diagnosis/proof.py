@@ -157,7 +157,7 @@ def measure_connect_times(
             family = socket.AF_INET6 if ip.version == 6 else socket.AF_INET
             with suppress(OSError):  # the interface may be gone, or a hostile agent may name too many peers
                 sender = sockets.enter_context(socket.socket(family, socket.SOCK_STREAM))
-                sender.setblocking(False)
+                sender.setblocking(False)  # noqa: FBT003 - it takes no keywords
                 # The agent may lie about the address, so no packet may leave through another interface.
                 sender.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
                 began = time.monotonic()

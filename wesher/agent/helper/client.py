@@ -103,7 +103,7 @@ class HelperClient:
         self._has_sent_bye = False
         self._pending_reply: asyncio.Future[tuple[int, bytes]] | None = None
 
-        connection.setblocking(False)
+        connection.setblocking(False)  # noqa: FBT003 - it takes no keywords
         asyncio.get_running_loop().add_reader(connection, self._on_readable)
 
     async def read_greeting(self) -> PinnedPolicy:

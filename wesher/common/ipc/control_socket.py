@@ -21,7 +21,7 @@ def connect_control_socket(path: str) -> socket.socket:
 
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connection.setblocking(False)
+            connection.setblocking(False)  # noqa: FBT003 - it takes no keywords
             connection.connect(f"/proc/self/fd/{fd}")
         except OSError:
             connection.close()

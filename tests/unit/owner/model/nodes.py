@@ -244,7 +244,7 @@ class Node(FakeHost):
 
     # --- wg and wg-quick
 
-    def run_program(self, *command: str, given: str = "") -> str:
+    def run_program(self, *command: str, given: str = "") -> str:  # noqa: PLR0912 - one case for each command
         match command:
             case ("wg", "genkey"):
                 return make_guest_key(next(_host.counter))
