@@ -38,7 +38,7 @@ RATE_LIMIT_S: Final = 32.0
 
 REFUSED: Final = re.compile("(?i)connection refused")
 
-_JUMP_HOST_PAUSE_S: Final = 7.0  # after a failure, which all nodes behind it share; this stays below that limit
+_JUMP_HOST_PAUSE_S: Final = 7.0  # between failed logins to a jump host, which keeps us below the limit of ufw
 _PROMPT_TIMEOUT_S: Final = 300.0
 _MAX_LOG_BYTES: Final = 1 << 14
 
@@ -199,7 +199,7 @@ class Connection:
                 return failed
 
         options = [*self._list_options(may_ask=False), "-oLogLevel=ERROR"]
-        if "sessiontype" in self.configuration:  # an old ssh rejects the options that it doesn't list
+        if "sessiontype" in self.configuration:  # an ssh that is too old to list this would reject these options
             options += ["-oSessionType=default", "-oStdinNull=no", "-oForkAfterAuthentication=no"]
         command = [*self._make_command(*options), frame_command(words)]
 
@@ -209,7 +209,10 @@ class Connection:
         return done
 
     def open(self, *, may_ask: bool) -> Outcome | None:
-        """Log in without running anything, which a jump host may forbid. Return the outcome if that fails, or None."""
+        """Log in, unless the connection is open already. Return None on success, or else the failed login's outcome.
+
+        No command is run, because a jump host may forbid that.
+        """
         self._require_consent()
         with self._lock:
             if self.is_open:
@@ -219,7 +222,8 @@ class Connection:
             if failed := self._prepare(may_ask=may_ask):
                 return failed
 
-            # If the user's own ssh would leave all these jump hosts open, log in at their ControlPath, and do the same.
+            # If this is a jump host, and the user's own ssh would leave every hop up to it open, do the same. Setting
+            # `is_borrowed` makes the new master use their ControlPath.
             is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
             self.is_borrowed = is_kept and not self.has_suspect_hop
             has_terminal = may_ask and self.may_have_terminal
@@ -290,7 +294,10 @@ class Connection:
         return self._jump_host.open(may_ask=may_ask)
 
     def _fail(self, errors: str, *, had_terminal: bool) -> Outcome:
-        """Return the outcome of a failed login, with ssh's log, and remember it in case a rate limit applies."""
+        """Return the outcome of a failed login, with ssh's log.
+
+        If a rate limit may apply, `_prepare` repeats this outcome for a while instead of trying again.
+        """
         errors = f"{self.read_log()}\n{errors}"
         if self._jump_host and "Session open refused" in errors:  # only the jump host's master has been told why
             reasons = re.findall(r"open failed: (.*)", self._jump_host.read_log())
@@ -299,12 +306,12 @@ class Connection:
         outcome = Outcome(SSH_FAILED, b"", errors)
 
         if REFUSED.search(errors):
-            pause_s = RATE_LIMIT_S
-        elif self._is_jump_host:
-            pause_s = _JUMP_HOST_PAUSE_S
+            retry_after_s = RATE_LIMIT_S
+        elif self._is_jump_host:  # or each node behind it would try again at once
+            retry_after_s = _JUMP_HOST_PAUSE_S
         else:
-            pause_s = 0
-        self.failure = _Failure(outcome, until=time.monotonic() + pause_s, had_terminal=had_terminal)
+            retry_after_s = 0
+        self.failure = _Failure(outcome, until=time.monotonic() + retry_after_s, had_terminal=had_terminal)
         self.is_borrowed = False
         return outcome
 
@@ -341,7 +348,7 @@ class Connection:
         options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
 
         is_users_jump_host = self.is_borrowed and self._is_jump_host
-        if not is_users_jump_host:
+        if not is_users_jump_host:  # a master that we share with the user's own ssh keeps their settings
             options += _PRIVATE_OPTIONS
         if not may_ask:
             options.append("-oBatchMode=yes")

@@ -104,6 +104,7 @@ class _Initiation:
     """
 
     def __init__(self, probe: Probe, responder_key: bytes) -> None:
+        """Build the `message`, and keep the state that is needed to check a response to it."""
         self._probe = probe
         self._index = secrets.token_bytes(4)
         self._ephemeral_key = _make_secret()
@@ -124,7 +125,7 @@ class _Initiation:
 
         body = _INITIATION_TYPE + self._index + ephemeral_public_key + identity + timestamp
         mac1 = blake2s(body, key=_hash(_MAC1_LABEL + responder_key), digest_size=_MAC_BYTES).digest()
-        self.message = body + mac1 + bytes(_MAC_BYTES)  # the second MAC takes a cookie
+        self.message = body + mac1 + bytes(_MAC_BYTES)  # mac2 is all zeros, since we have no cookie
 
     def is_answered_by(self, datagram: bytes) -> bool:
         """Return whether a datagram is an authentic response to this initiation, by section 5.4.3 of the paper."""
@@ -138,9 +139,9 @@ class _Initiation:
             (chaining_key,) = _derive_keys(self._chaining_key, ephemeral_public_key, 1)
             for private_key in (self._ephemeral_key, self._probe.private_key):
                 (chaining_key,) = _derive_keys(chaining_key, crypto_scalarmult(private_key, ephemeral_public_key), 1)
-            _, tau, key = _derive_keys(chaining_key, self._probe.preshared_key, 3)
+            _, tau, key = _derive_keys(chaining_key, self._probe.preshared_key, 3)  # tau is the paper's name
             transcript = _hash(_hash(self._transcript + ephemeral_public_key) + tau)
-            crypto_aead_chacha20poly1305_ietf_decrypt(tag, transcript, _NONCE, key)
+            crypto_aead_chacha20poly1305_ietf_decrypt(tag, transcript, _NONCE, key)  # only to verify the tag
         except CryptoError:
             return False
         return True

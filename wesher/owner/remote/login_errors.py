@@ -101,7 +101,7 @@ def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
 
 def _explain_ssh(host: Host, errors: str) -> str:
     """Return the likeliest cause of a failed login, with its fix, from ssh's `errors`."""
-    if host.connection.has_consent:
+    if host.connection.has_consent:  # the user has agreed to go to or through a host that is being locked out
         return (
             "a host that may be locked out only gets a login with a key, and all host keys from there on must be "
             f"known; if that fails, give {host.login.destination} another route in your ssh configuration"

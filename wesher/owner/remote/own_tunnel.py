@@ -27,8 +27,9 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
     if guest is None or not host.route:
         return ""
 
-    first_hop = host.route[-1].configuration.get("hostname", "")
+    first_hop = host.route[-1].configuration.get("hostname", "")  # the route runs from the host back to us
     target = _resolve(first_hop) if is_resolved else None
+    # Without an address to check, the exit remains a possible cause.
     if target is not None and not _takes_exit(inventory, guest, target):
         return ""
 

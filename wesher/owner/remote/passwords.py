@@ -32,11 +32,13 @@ class Passwords:
     _previous: str = ""  # the last destination for which one was typed
 
     def provide(self, host: Host, *, may_share: bool = True) -> None:
-        """Give the host a password that its sudo accepts, and ask the user unless we have that already.
+        """Give the host a password that its sudo accepts. Ask the user, unless one that we already have works.
 
-        Its "sharers" are the group of destinations that are recorded as having the same password. If it has none and
-        `may_share`, the user can choose to reuse the password that they have typed last. Raises WrongPassword if sudo
-        rejects their answer, and HostError if there is no terminal, or if sudo fails for another reason.
+        The host may be in a group of destinations, the `sharers`, that are recorded as having the same password. If it
+        isn't, `may_share` lets the user reuse the password that they have typed last.
+
+        Raises WrongPassword if sudo rejects their answer, and HostError if there is no terminal, or if sudo fails for
+        another reason.
         """
         destination = host.login.destination
         sharers = self._find_sharers(destination)

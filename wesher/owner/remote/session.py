@@ -125,9 +125,10 @@ class Session:
         return Host(name, login, connection)
 
     def ask_for_left_out(self, needed: Collection[str], *, any_will_do: bool = False) -> list[str]:
-        """Ask whether to use the logins of the `needed` nodes that were left out, and if so, log in like `log_in`.
+        """Offer to log in to the `needed` nodes that `log_in` has left out, and return those that work now.
 
-        Return the nodes that work now. No option answers this question, and a refusal is not an error.
+        They were left out because their logins may touch a host that is being locked out. The user must agree on the
+        terminal, since not even --yes counts, and a refusal is not an error. `any_will_do` is as for `log_in`.
         """
         objections = {}
         for name, objection in self._objections.items():
@@ -184,9 +185,12 @@ class Session:
 
         All hosts wait together, because they may share a limit that any attempt prolongs. If `any_will_do`, as for a
         revocation, there is no waiting once one login works.
+
+        The pause is short, unless a connection was refused or the last pause hasn't helped. We give up when even the
+        long one, RATE_LIMIT_S, lets no further host connect.
         """
         probes = self._probe(names)
-        futile_pause_s = 0.0  # the last pause, unless it has helped
+        futile_pause_s = 0.0  # the length of the last pause if no host connected after it, or else 0
         while futile_pause_s < RATE_LIMIT_S:
             any_works = _has_any_connected(probes.values())
             limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
@@ -194,7 +198,8 @@ class Session:
                 break
 
             is_refused = any(REFUSED.search(probes[name].errors) for name in limited)
-            pause_s = RATE_LIMIT_S if futile_pause_s or is_refused else _BUSY_PAUSE_S
+            needs_long_pause = is_refused or futile_pause_s > 0
+            pause_s = RATE_LIMIT_S if needs_long_pause else _BUSY_PAUSE_S
             self._wait_out_limit(limited, pause_s)
 
             new_probes = self._probe(limited)
@@ -279,7 +284,10 @@ class Session:
         self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
 
     def _use_ticket(self, host: Host) -> bool:
-        """Return whether sudo still remembers the user. If so, keep it from forgetting them halfway through."""
+        """Switch the host to sudo's ticket (its cached authentication) if that is valid, and return whether it is.
+
+        A thread then renews the ticket until the session ends, so that it doesn't expire halfway through.
+        """
 
         def renew() -> None:
             while not self.has_ended.wait(_TICKET_RENEWAL_INTERVAL_S):
@@ -292,7 +300,7 @@ class Session:
 
         host.root = Root.SUDO
         host.uses_ticket = True
-        with uninterrupted():  # the thread inherits this, or it would receive the signals that we defer
+        with uninterrupted():  # the thread inherits the signal mask, so it never gets a signal that we defer
             threading.Thread(target=renew, daemon=True).start()
         return True
 

@@ -163,7 +163,10 @@ class Host:
         return ["sudo", "-n", "env", *words], data
 
     def probe(self, *, may_ask: bool) -> Outcome:
-        """Open the connection that all later commands share. The status is a `Root` if that has worked."""
+        """Open the connection that all later commands share, and find out how to become root.
+
+        If that works, the outcome's exit status is a value of `Root`. ssh only gets the terminal if it `may_ask`.
+        """
         script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
         try:
             if may_ask:

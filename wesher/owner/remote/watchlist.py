@@ -145,10 +145,10 @@ class Watchlist:
         return None
 
     def _find_sharing_host(self, host: Host) -> Suspect | None:
-        """Return the suspect on whose host this container or second mesh certainly runs, if any.
+        """Return the suspect on whose host this node certainly runs, if any.
 
-        Other matches remain doubtful, and don't count here: two ordinary nodes can't share a host, and the thief of a
-        suspect that is a container may not have its host.
+        The node must be a container (`wrapper`) or a second mesh (`instance`), since two ordinary nodes can't share a
+        host. A suspect that is itself a container doesn't count, because its thief may not control the host.
         """
         if not (host.login.wrapper or host.login.instance):
             return None
@@ -163,9 +163,10 @@ class Watchlist:
         return None
 
     def _find_in_proxy(self, hop: Connection) -> Suspect | None:
-        """Return a suspect that the hop's opaque proxy names, if any.
+        """Return a suspect that the hop's proxy command mentions, if any.
 
-        Any word of that command may be a destination with a proxy of its own, so those are searched too.
+        This only applies to an opaque proxy, which we can't replace with our own login to a jump host. Any word of its
+        command may be a destination with a proxy of its own, so those are searched too.
         """
         if not self.suspects or not hop.is_opaque:
             return None
