@@ -138,7 +138,10 @@ class Mesh:
         return pair_count - known_count
 
     def summarise(self, devices: Collection[Device], limit: int) -> list[Label]:
-        """Return a label for each device or, if that would exceed `limit`, for that many of their largest families."""
+        """Return at most `limit` labels: one for each device if they all fit, or else one for each family.
+
+        The families with the most of these devices come first, and any beyond the limit are dropped.
+        """
         if len(devices) > limit:
             groups = list(group_by(devices, lambda device: device.family).values())
         else:
@@ -194,11 +197,12 @@ class Mesh:
         if name in self.running:
             self._copy_own_report(node)
         if guest_net := self.inventory.guest_nets.get(name):
-            node.subnets.pop(guest_net.net, None)
+            node.subnets.pop(guest_net.net, None)  # the page shows the guests instead of their network
 
         # Only the other nodes can tell us about one without a login, so it is down if they have never heard of it.
         has_login = self.inventory.nodes.get(name) is not None
-        is_unheard_of = bool(self.running) and member is None and not has_login
+        has_any_reported = bool(self.running)
+        is_unheard_of = has_any_reported and member is None and not has_login
         node.is_down = is_down or is_unheard_of
         if node.is_down:
             node.level = Level.OFFLINE
@@ -225,19 +229,22 @@ class Mesh:
     def _add_guests(self, node: Device) -> Iterator[Device]:
         """Add and yield the guests that the file has for this node, and any others that it serves."""
         facts = self.survey.facts.get(node.name)
-        listed = self.inventory.list_guests_of(node.name)
-        served = {}
+        in_file = self.inventory.list_guests_of(node.name)
+        reported = {}
         if facts:
-            served = {guest.name.raw: guest for guest in facts.guests}
+            reported = {guest.name.raw: guest for guest in facts.guests}
 
-        for name in dict.fromkeys((*listed, *served)):  # without repetitions
+        for name in dict.fromkeys((*in_file, *reported)):  # without repetitions
             guest = self._add(name)
             guest.server = node
-            guest.served = served.get(name)
-            guest.address = guest.served.address if guest.served else listed[name].address
-            if guest.served and not guest.served.is_from_file:
-                guest.groups.clear()  # no rule goes by its name
-            self._set_guest_state(guest, node, is_listed=name in listed)
+            guest.served = reported.get(name)
+            if guest.served:
+                guest.address = guest.served.address
+                if not guest.served.is_from_file:  # it was added by hand, so the file's groups don't apply to it
+                    guest.groups.clear()
+            else:
+                guest.address = in_file[name].address
+            self._set_guest_state(guest, node, is_listed=name in in_file)
             node.guests.append(guest)
             yield guest
 
@@ -264,7 +271,7 @@ class Mesh:
         return check is not None and check.is_failure and guest.level is not Level.OK
 
     def _read_paths(self, node: Device) -> None:
-        """Record the paths that this node reports at both of their ends, and mark the relays that it uses.
+        """Store each path that this node reports, on both the node and its peer, and mark the relays that it uses.
 
         A tunnel that nobody has tested stays unknown, because a broken one can look merely idle.
         """
@@ -284,7 +291,7 @@ class Mesh:
             path = _judge_path(member, relay, broken_names)
             if path is None:
                 continue
-            if peer in node.paths:  # the worse of the two ends' reports counts
+            if peer in node.paths:  # the peer has reported it too; keep the worse report, which sorts higher
                 path = max(path, node.paths[peer])
             node.paths[peer] = path
             peer.paths[node] = path

@@ -47,7 +47,8 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
     for name in sorted(cut_short):
         findings.append(Finding(Level.WARNING, _CUT_SHORT, [mesh.nodes[name]]))
 
-    for finding in reversed(findings):  # each note goes in front of those that the node has already
+    # `_mark_nodes` puts each note at the front, so going backwards leaves the notes in the order of the findings.
+    for finding in reversed(findings):
         _mark_nodes(finding)
 
     applicants = _list_applicants(mesh)
@@ -112,7 +113,8 @@ def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
 
     A node that is down, or silent over ssh, is skipped, because it has another finding that covers its guests.
     """
-    silent_names = {report.name for report in mesh.survey.reports} - mesh.survey.health.keys()
+    names_with_login = {report.name for report in mesh.survey.reports}
+    silent_names = names_with_login - mesh.survey.health.keys()  # they have not reported their health
     for name, check in mesh.survey.endpoints.items():
         node = mesh.nodes.get(name)
         if node is None:
@@ -144,12 +146,14 @@ def _list_broken(node: Device) -> list[Device]:
 
 
 def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
-    """Yield findings that cover each broken tunnel once, and blame it on the end that has more of them.
+    """Yield findings that mention each broken tunnel once.
 
-    That end is the likelier cause. Nothing is yielded if the mesh has lost all its public nodes, which explains it all.
+    A tunnel is blamed on the end that has more broken tunnels, which is the likelier cause. Nothing is yielded if the
+    mesh has lost all its public nodes, because that already explains the broken tunnels.
     """
     has_public_node = any(node.is_hidden is False for node in mesh.nodes.values())
-    if has_public_node and all(node.is_hidden for node in mesh.up):
+    are_only_hidden_nodes_up = all(node.is_hidden for node in mesh.up)
+    if has_public_node and are_only_hidden_nodes_up:
         return
 
     covered: set[Device] = set()

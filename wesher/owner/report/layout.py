@@ -29,6 +29,9 @@ _TOP_PX: Final = 30
 _ROW_PX: Final = 40
 _GAP_PX: Final = 10
 _DOT_PX: Final = 12
+_HALF_LOOP_PX: Final = 14  # from the middle of a card to each end of a line that returns to it
+_MIN_BULGE_PX: Final = 24  # for a line within one column
+_MAX_BULGE_PX: Final = 150
 
 _SUBNET_STATES: Final = {
     True: ("subnet", Level.OK),
@@ -174,8 +177,9 @@ def _spread_vertically(cards: Sequence[Card], column_heights: Sequence[int], top
 def _group_into_cards(nodes: Sequence[Device]) -> list[list[Device]]:
     """Return the nodes of each card.
 
-    In a large mesh, a family shares a card, apart from the nodes that are singled out, and the smallest families share
-    one too. Nodes behind NAT never share a card with public ones.
+    In a small mesh, each node has its own card. In a large one, only the nodes that `_single_out` picks do. Each of the
+    largest families then gets a card, and all remaining nodes share one. Nodes behind NAT never share a card with
+    public ones.
     """
     singled_out = _single_out(nodes)
     family_sizes = Counter(node.family for node in nodes if node not in singled_out)
@@ -213,7 +217,7 @@ def _list_guest_tags(nodes: Sequence[Device]) -> list[Tag]:
     if len(guests) <= _MAX_TAGS:
         return [Tag(guest, str(guest), f"guest, {guest.state}", guest.level) for guest in guests]
 
-    best_level = min(guest.level for guest in guests)
+    best_level = min(guest.level for guest in guests)  # the levels are ordered from best to worst
     if best_level is Level.UNKNOWN:
         text = "unknown"
     else:
@@ -249,7 +253,8 @@ def _draw_lines(cards: Sequence[Card]) -> list[Line]:
     for node, start in card_numbers.items():
         for peer, path in node.paths.items():
             end = card_numbers[peer]
-            if (start, node.number) < (end, peer.number):  # both ends have the path, but it only counts once
+            # Both ends have the path. Count it at the end that comes first, by its card and then by its own number.
+            if (start, node.number) < (end, peer.number):
                 path_counts[path.kind, start, end] += 1
 
     lines = []
@@ -259,14 +264,15 @@ def _draw_lines(cards: Sequence[Card]) -> list[Line]:
 
 
 def _draw_line(kind: PathKind, start: Card, end: Card, path_count: int) -> Line:
-    """Return a curve between two cards. Within one column, it bulges towards the other."""
+    """Return a curve between two cards. If they are in the same column, it bulges towards the other column."""
     x1, y1 = _locate_anchor(start)
     x2, y2 = _locate_anchor(end)
     if start is end:  # a loop, for the paths among the nodes of one card
-        y1 -= 14
-        y2 += 14
+        y1 -= _HALF_LOOP_PX
+        y2 += _HALF_LOOP_PX
 
-    bulge = min(150, 24 + abs(y2 - y1) // 3)
+    height = abs(y2 - y1)
+    bulge = min(_MAX_BULGE_PX, _MIN_BULGE_PX + height // 3)
     if start.side != end.side:
         control_x = (x1 + x2) // 2
     elif start.side == _LEFT:

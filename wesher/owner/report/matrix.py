@@ -70,7 +70,7 @@ class Matrix:
         self._mesh = mesh
         self._guests_by_reach = group_by(mesh.guests, _get_reach)
 
-        # Most nodes have the same rules as many others.
+        # These are cached, because most nodes have the same rules as many others.
         self._find_open_ports = cache(_find_open_ports)
         self._judge_nodes = cache(self._judge_nodes_uncached)
 
@@ -81,6 +81,7 @@ class Matrix:
         self.rows = _number_rows(folded.nodes_by_row)
         self.columns = _number_columns(folded.columns)
 
+        # Each device's own row, as opposed to those of its subnets, and its column.
         self.row_of = _index_by_device(row for row in self.rows if row.subnet is None)
         self.column_of = _index_by_device(self.columns)
 
@@ -119,7 +120,10 @@ class Matrix:
         return nodes_by_table
 
     def _fold(self, nodes_by_table: Mapping[_Table, list[Device]]) -> _Folded:
-        """Merge the nodes' tables into one matrix, and omit each table that would take it over its limits."""
+        """Merge the nodes' tables into one matrix, and omit each table that would take it over its limits.
+
+        A table holds the rows of one node. Adding it splits any column whose devices have different rights there.
+        """
         nodes_by_row: dict[_Row, list[Device]] = {}
         omitted: list[Device] = []
         # At first, all nodes share one column, and all guests another.
@@ -151,13 +155,14 @@ class Matrix:
     def _list_rows(self, node: Device, settings: Mapping[str, str]) -> Iterator[_Row]:
         """Yield who can reach the node itself, and then each of its subnets.
 
-        A part of a subnet gets its own row if a rule or a guest's reach singles it out.
+        A part of a subnet gets its own row if a rule names it, or if it is in a guest's reach, which is the list of
+        networks to which that guest's packets are forwarded.
         """
         rules = parse_rules(settings.get(ALLOW, ""))
         if not rules:
             rules = (AccessRule("*"),)  # it is wide open
         known_guests = KnownGuests.read(node.name, settings)
-        node_network = ip_network(node.address or 0)
+        node_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
         yield _Row(None, self._judge(rules, known_guests, node_network))
 
         singled_out = [rule.destination for rule in rules if rule.destination is not None]
@@ -210,7 +215,8 @@ def _get_reach(guest: Device) -> tuple[Network, ...]:
 def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
     """Yield each node whose access rules are known, with its settings.
 
-    A member without a login only reports a digest, which reveals its rules if they are the file's, or wide open.
+    A member without a login reports no more than a digest, so its rules are only known in two cases: they match the
+    file, or it is wide open.
     """
     survey = mesh.survey
     for name in mesh.running:
@@ -218,10 +224,11 @@ def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
 
     for finding in survey.members.findings:
         node = mesh.nodes[finding.member.name.raw]
-        has_rules_of_file = not finding.silence and set(finding.drift) <= {"owner"}
+        differing_settings = set(finding.drift) - {"owner"}  # owners aren't rules
+        has_rules_of_file = not finding.silence and not differing_settings
         if has_rules_of_file:
             yield node, survey.file.select(node.name)
-        elif finding.verdict is Verdict.WIDE_OPEN:  # and it may know any guest
+        elif finding.verdict is Verdict.WIDE_OPEN:  # assume that it knows all the file's guests
             guests = ",".join(map(str, mesh.inventory.guest_addresses))
             nets = ",".join(str(served.net) for served in mesh.inventory.guest_nets.values())
             yield node, {GUESTS: guests, ACCEPT_ROUTES: nets}
