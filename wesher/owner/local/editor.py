@@ -150,6 +150,7 @@ class Editor:
         if new in self._meant:
             raise CommandError(f"the mesh file already has a section [{new}]; move its keys into [{old}] first")
 
+        # First update what the text is meant to parse to, and then the text itself.
         renamed = {}
         for title, table in self._meant.items():  # the section keeps its place
             if title == old:

@@ -63,7 +63,9 @@ class Project:
         text = self._read_text()
         file = self._parse(text)
         trusted = self.trust_file.read()
-        if not text and self.may_create:  # deleting the file must not turn off the check of signatures
+        if not text and self.may_create:
+            # A new file starts afresh, apart from the publisher: deleting the file must not turn off the check of
+            # signatures.
             trusted = Inventory(publisher=trusted.publisher)
 
         if any(list_untrusted(trusted, file.inventory)):
@@ -81,7 +83,8 @@ class Project:
     def review(self, *, yes: bool) -> None:
         """Have the user confirm what is new in the file, and then trust it."""
         trusted = self.trust_file.read()
-        # Deleting the file also drops its publisher, and the user must be able to confirm that.
+        # If a publisher is trusted, read a missing file as empty. Deleting the file drops that publisher, and the user
+        # must be able to confirm that.
         project = replace(self, may_create=bool(trusted.publisher))
         inventory = project.read().inventory
 
@@ -108,8 +111,8 @@ class Project:
 
         with uninterrupted():
             self._write_text(new_text)
-            # A new file inherits no trust from an earlier one at its path.
-            trusted = self.trust_file.read() if text else before
+            is_new_file = not text  # then it inherits no trust from an earlier file at its path
+            trusted = before if is_new_file else self.trust_file.read()
             self.trust_file.save(follow_edit(trusted, before, file.inventory))
 
         message = f"updated {self.path}; commit it"
@@ -301,9 +304,13 @@ def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
 
 
 def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
-    """Return the node's name and login for one HOST. Raises ValueError if the word is invalid."""
+    """Return the node's name and login for one HOST. Raises ValueError if the word is invalid.
+
+    A HOST is the name of a node that has a login in the file, a DESTINATION for ssh, or NAME=DESTINATION.
+    """
     name, equals, destination = word.rpartition("=")
-    if not equals:
+    is_bare_word = not equals
+    if is_bare_word:
         listed_name = inventory.find_node(word)
         if listed_name:
             logins = list_logins(inventory)
@@ -311,7 +318,7 @@ def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
                 return listed_name, logins[listed_name]
 
     login = Login(check_destination(destination))
-    if not equals:
+    if is_bare_word:
         name = _derive_name(login)
     name = inventory.find_node(name) or check_node_name(name)
 
