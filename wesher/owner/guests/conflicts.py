@@ -106,8 +106,8 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
         variable = SETTABLE[setting].env_var
         is_set_by_hand = variable not in written_settings and variable not in facts.from_file
 
-        # A container can't tell where a setting has come from, so even one from the file looks as if it were set by
-        # hand. A route to a former network of guests therefore doesn't count, since replacing it loses nothing.
+        # A route to a former network of guests doesn't count as lost, since nobody needs it any more. That matters on a
+        # container, which can't tell where a setting has come from, so that even the file's routes look hand-made.
         lost_routes = [net for net in present if net not in wanted and not history.has_guest_in(net)]
         if wanted and lost_routes and is_set_by_hand:
             yield (

@@ -82,7 +82,7 @@ def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Col
 def _list_served(plan: ServingPlan, retired_keys: Collection[bytes]) -> Iterator[GuestReport]:
     """Yield a report for each guest that one node serves."""
     changing_names = {change.guest for change in plan.list_changes()}
-    is_changing_for_all = "" in changing_names
+    is_changing_for_all = "" in changing_names  # a change that names no guest concerns all of them
 
     for guest in plan.facts.guests:
         if guest.public_key in retired_keys:

@@ -25,7 +25,7 @@ def list_reach(file: MeshFile, node: str) -> tuple[Network, ...]:
 
 
 def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, ...]]:
-    """Return the networks that each of the node's guests routes to it, by name.
+    """Return the networks that each of the node's guests should send through its tunnel, by the guest's name.
 
     They are the whole overlay net, and the subnets in which the guest has any right. Routing another would gain the
     device nothing, and cut it off from a home network with the same addresses.
