@@ -129,7 +129,8 @@ class Ledger:
         if other_name:
             raise KeyInUse(name, Name(other_name))
 
-        # One key follows from the other. A second gossip key would let its holder gossip in this node's name.
+        # A node derives its gossip key from its WireGuard key, so it has only one. If we signed a second, whoever holds
+        # that could gossip in this node's name.
         for certificate in self.statements.certificates:
             has_other_gossip_key = certificate.public_key == public_key and certificate.gossip_key != gossip_key
             if has_other_gossip_key and self.has_signed(certificate.chain[0]):

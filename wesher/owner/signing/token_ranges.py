@@ -71,13 +71,13 @@ def _choose_free_range(
     net: Network, prefix: str, other_tokens: Collection[Token], revoked: Collection[Token], used: Collection[Network]
 ) -> Network:
     """Return the best range that none of the `other_tokens` overlaps. Raises CommandError if there is none."""
-    former_ranges = []  # of this prefix
-    retired_ranges = []  # of the other prefixes
+    former_ranges = []  # those that this prefix has had
+    ranges_to_avoid = []  # those that other prefixes have had
     for token in revoked:
         if token.has_prefix(prefix):
             former_ranges.append(token.addresses)
         else:
-            retired_ranges.append(token.addresses)
+            ranges_to_avoid.append(token.addresses)
 
     # A prefix gets its last range back, so that its nodes keep their addresses when they join again.
     candidates = list(_list_candidates(net, prefix))
@@ -92,7 +92,7 @@ def _choose_free_range(
 
     if free_ranges[0] in former_ranges:
         return free_ranges[0]
-    return _choose_least_used(free_ranges, retired_ranges, used)
+    return _choose_least_used(free_ranges, ranges_to_avoid, used)
 
 
 def _choose_least_used(ranges: Collection[Network], retired: Collection[Network], used: Collection[Network]) -> Network:
