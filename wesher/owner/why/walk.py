@@ -156,6 +156,7 @@ class Walk:
             return
 
         leg = self._cross_mesh(self.question.port)
+        # Stop here if the connection works, or if there is no other node at the far end to examine.
         if is_connected(leg.findings) or leg.end is None or leg.end == source:
             yield from leg.findings
             return
@@ -171,7 +172,7 @@ class Walk:
         yield from attempts
 
     def _walk_from_guest(self, guest: GuestEntry) -> Iterator[Finding]:
-        """Yield the steps at the guest's hub, those across the mesh, and those at the far end."""
+        """Yield the steps at the hub (the node that serves the guest), across the mesh, and at the far end."""
         question = self.question
         hub = question.entrance.name
         admission = file_steps.examine_admission(question.source, guest, self.witnesses.facts)
@@ -190,7 +191,7 @@ class Walk:
             serving = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
             yield _summarize(serving, "serving", f"{hub} forwards the guests' network")
 
-        leg = self._cross_mesh(port=0)
+        leg = self._cross_mesh(port=0)  # try no connection, because the hub's rights aren't the guest's
         yield from leg.findings
         if leg.end is not None:
             yield from self._walk_far_end(leg.end)
