@@ -169,7 +169,7 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
         **other_arguments: Any,
     ) -> None:
         release_files: list[str] = []
-        if releases:
+        if releases:  # a shell expands `--release wesher-*.run` so that all files but the first are among the HOSTS
             hosts, release_files = _separate_releases(hosts)
         choices = adding.Choices(
             releases=(*releases, *release_files),

@@ -53,8 +53,11 @@ def exchange(
     """Run a program with `data` as its input and with further environment `variables`, and return its outcome.
 
     Unlike subprocess.run, this limits the output, and doesn't wait for ssh's master to close the pipes that it has
-    inherited. The program has no terminal, unless it `may_ask` on ours, or runs `in_background` there. If it
-    `shows_errors`, they go straight to the terminal.
+    inherited.
+
+    By default, the program is detached from our terminal. With `may_ask`, it can prompt the user there. With
+    `in_background`, it keeps the terminal, but as a background job. With `shows_errors`, its stderr goes straight to
+    the terminal.
 
     Raises Unresponsive if it takes too long, prints too much or is `cancelled`, and OSError if it can't be started.
     """
