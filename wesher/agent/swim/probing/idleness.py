@@ -5,7 +5,7 @@ and while its agent says so because a tunnel is in use or the node is a gateway.
 each ack to its watcher, the public member that probes it regularly (schedule.py). That slows down three things:
 
     the watcher's probes    to one in IDLE_WATCH_S, unless the watcher is alert itself
-    the node's probes       to one in IDLE_PAUSE_S
+    the node's probes       to one in IDLE_PROBE_GAP_S
     its push/pulls          to one in MAX_SKIPPED_PUSH_PULLS + 1, unless the watcher has probed it sooner than agreed
 
 The two exceptions make sure that an idle node misses no news. Even if all the gossip is lost, it either sees its
@@ -27,7 +27,7 @@ ALERT_S: Final = 15.0
 IDLE_WATCH_S: Final = 5.6
 """An idle node takes this long to notice that its path has broken, which comes out of the 30 s allowed for healing."""
 
-IDLE_PAUSE_S: Final = 28.0
+IDLE_PROBE_GAP_S: Final = 28.0
 MAX_SKIPPED_PUSH_PULLS: Final = 7
 
 

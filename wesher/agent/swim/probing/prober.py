@@ -195,24 +195,25 @@ class Prober:
     def _record_ack(self, probe: Probe, ack: Ack, source: Endpoint, now: float) -> None:
         """Record what an ack shows about the probed member: its round trip, its cluster key, whether it answers
         directly, and whether it is idle."""
-        # An ack is in time if no intermediary has been asked yet. Asking them sets `indirect_ping_at` to infinity.
+        # An ack is in time if no intermediary has been asked yet, and then only the member can have sent it. Asking
+        # the intermediaries sets `indirect_ping_at` to infinity.
         is_in_time = probe.indirect_ping_at < inf
-        is_from_member = is_in_time or self._is_from_member(probe.name, source)
-        # A hidden member's ack comes from its router's address, so the source doesn't show that it is direct. A payload
-        # does, because intermediaries forward acks without one.
-        is_direct = is_from_member or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
+        is_from_its_address = is_in_time or self._is_from_member(probe.name, source)
+        # A hidden member's direct ack comes from another address, its router's. It is recognized by its payload,
+        # because intermediaries forward acks without one.
+        is_direct = is_from_its_address or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
 
         if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
             self.round_trips.record(probe.name, now - probe.sent_at, is_late=not is_in_time)
             if is_in_time:  # an intermediary could have forged a later ack
                 self.working_keys[probe.name] = probe.key
         self._update_missed_pings(probe.name, answered_directly=is_direct)
-        self._record_for_admission(probe, answered=is_from_member)
+        self._record_for_admission(probe, answered=is_from_its_address)
 
         self._schedule.on_ack(probe.name, is_idle=is_in_time and ack.payload == IDLE_PAYLOAD)
         is_round_robin = probe.purpose is ProbePurpose.ROUND_ROBIN
         if is_in_time and is_round_robin and not self._has_detour(probe.name):
-            self._schedule.on_answered(probe.name, now)
+            self._schedule.on_answered_in_turn(probe.name, now)
 
     def is_awaited(self, seq_no: int) -> bool:
         """Return whether a probe waits for the ack with this number."""
@@ -335,7 +336,7 @@ class Prober:
             self.awareness.apply(probe.get_awareness_delta())
             self._on_probe_missed(probe.name)
             if self._members.get(probe.name) is not None:
-                self.round_trips.doubt(probe.name)
+                self.round_trips.doubt(probe.name)  # its round trip may be longer than measured
         return ProbeFailed(probe)
 
     def _finish_answered(self, probe: Probe) -> ProbeStep:

@@ -7,7 +7,7 @@ other interval. That detects a failure as quickly as everyone's random turns wou
     a watched member that has answered through its tunnel    rests for RESTING_ROUNDS
     a public node, at the turn of a resting member           goes on to the next one
     a hidden node, at the turn of a resting member           probes nobody
-    a hidden node, after a probe of a public member          pauses, if there are public members to probe each other
+    a hidden node, after a probe of a public member          skips intervals, if public members can probe each other
 
 These savings apply only while the mesh is quiet: any change in the table, even a suspicion, cancels every rest. A node
 with a bad health score takes all its turns, and so does a hidden node that stops hearing from its watcher. Either its
@@ -25,7 +25,7 @@ from typing import Final
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.member import Identity, Member
 from wesher.agent.swim.members import Members, Subset
-from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAUSE_S, IDLE_PAYLOAD, IDLE_WATCH_S, Idleness
+from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD, IDLE_PROBE_GAP_S, IDLE_WATCH_S, Idleness
 from wesher.common.wire.messages import NodeState
 
 WATCH_INTERVALS: Final = 2
@@ -39,7 +39,7 @@ RESTING_ROUNDS: Final = 120
 """Rounds for which a watched member's turns are skipped. It still gets an occasional one, which detects that it has
 become a neighbour, or that its watcher conceals its failure."""
 
-PAUSE_INTERVALS: Final = 2
+SKIPPED_INTERVALS: Final = 2
 """Probe intervals that a hidden node skips after it has probed a public member."""
 
 
@@ -68,16 +68,16 @@ class ProbeSchedule:
 
         # `_follow_table` resets these whenever the member table changes.
         self._revision: object = None  # the table's revision at the last reset
-        self._watchers: dict[str, Member] = {}  # for each hidden member, the public one that probes it
+        self._watcher_by_name: dict[str, Member] = {}  # for each hidden member, the public one that probes it
         self._watched: list[Member] = []  # the members that this node watches
-        self._has_several_watchers = False
+        self._has_several_public_members = False  # counting only those that are alive, and aren't Go nodes
         self._answered_at: dict[str, float] = {}  # when each member last answered in its turn
-        self._idle: set[str] = set()  # the members whose last ack said that they are idle
+        self._idle_names: set[str] = set()  # the members whose last ack said that they are idle
         self._rounds_begun = 0
-        self._last_paused_interval = 0  # the number of the last interval that this hidden node skips
+        self._skip_through_interval = 0  # this hidden node probes nobody until `_interval_number` is past this
 
         self._interval_number = 0  # counts the probe intervals
-        self._idle_pause_ends_at = -inf
+        self._next_idle_probe_at = -inf  # the earliest time for this hidden node's next probe, if it is idle
         self._watched_at = -inf  # when a public member last pinged this hidden node
         self._agreed_intervals = WATCH_INTERVALS  # how many intervals apart this node's watcher is to probe it
 
@@ -99,58 +99,61 @@ class ProbeSchedule:
     def _take_public_turn(self, now: float) -> tuple[Member | None, bool]:
         """Do `take_turn` for a public node: return the member to probe, if any, and whether a new round has begun.
 
-        Resting members, whose probes are left to their watchers, are skipped. If all members are resting, one is probed
-        after all, unless it is idle and this node has no news for it."""
+        Skip the hidden members that can be left to their watchers, the public members that probe them regularly. If
+        that leaves nobody, probe one of them anyway, unless it is idle and this node has no news for it."""
         own_name = self._identity.name
         member, is_new_round = self._members.next_probe(own_name)
-        # Only watched members rest. Each may have to be skipped twice: at the end of a round, and again in the next.
-        for _ in range(2 * len(self._watchers)):
-            if member is None or not self._is_resting(member, now):
+        # Each member that has a watcher may be skipped twice: at the end of a round, and again in the next.
+        for _ in range(2 * len(self._watcher_by_name)):
+            if member is None or not self._can_leave_to_watcher(member, now):
                 break
             member, has_wrapped = self._members.next_probe(own_name)
             if has_wrapped:
                 is_new_round = True
 
-        if member is not None and member.name in self._idle and self.is_left_alone(member, now):
+        if member is not None and member.name in self._idle_names and self.is_left_alone(member, now):
             return None, is_new_round
         return member, is_new_round
 
     def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
         """Do `take_turn` for a hidden node: return the member to probe, if any, and whether a new round has begun.
 
-        Nobody is probed during a pause, or if the next member is resting, which leaves its probes to its watcher."""
-        if self._interval_number <= self._last_paused_interval or self._is_in_idle_pause(now):
+        To save traffic, it probes nobody in the intervals after a probe of a public member, rarely probes while it is
+        idle, and leaves other hidden members to their watchers, the public members that probe them regularly."""
+        if self._interval_number <= self._skip_through_interval:
+            return None, False
+        if self._is_too_soon_for_idle_probe(now):
             return None, False
 
         member, is_new_round = self._members.next_probe(self._identity.name)
         if is_new_round:
             self._rounds_begun += 1
-        if member is None or self._is_resting(member, now):
+        if member is None or self._can_leave_to_watcher(member, now):
             return None, is_new_round
 
-        self._idle_pause_ends_at = now + IDLE_PAUSE_S
-        # Pause after probing a public member that has answered before, if there are other public members to probe it.
-        if self._has_several_watchers and member.name in self._answered_at and not self._is_hidden(member):
-            self._last_paused_interval = self._interval_number + PAUSE_INTERVALS
+        # `member` will be probed now, so put off the next probe.
+        self._next_idle_probe_at = now + IDLE_PROBE_GAP_S
+        # Public members also probe each other, so skip a few intervals after probing one that has answered before.
+        if self._has_several_public_members and member.name in self._answered_at and not self._is_hidden(member):
+            self._skip_through_interval = self._interval_number + SKIPPED_INTERVALS
         return member, is_new_round
 
-    def _is_in_idle_pause(self, now: float) -> bool:
-        """Return whether this node is idle, and its last probe was less than IDLE_PAUSE_S ago. After a change in the
-        table, even an idle node first completes a whole round at its usual pace."""
-        return now < self._idle_pause_ends_at and self._rounds_begun > 1 and self.is_idle(now)
+    def _is_too_soon_for_idle_probe(self, now: float) -> bool:
+        """Return whether this node is idle, and its last probe was less than IDLE_PROBE_GAP_S ago. After a change in
+        the table, even an idle node first completes a whole round at its usual pace."""
+        return now < self._next_idle_probe_at and self._rounds_begun > 1 and self.is_idle(now)
 
     def take_watched(self, now: float) -> list[Member]:
         """Return this interval's share of the members that this node watches. Call this once per interval."""
         self._follow_table()
         self._interval_number += 1
-        idle_names = () if self.idleness.is_alert(now) else self._idle  # an alert watcher keeps its usual pace
+        idle_names = () if self.idleness.is_alert(now) else self._idle_names  # an alert watcher keeps its usual pace
 
         due = []
         for position, member in enumerate(self._watched):
             intervals = self._get_watch_intervals(is_idle=member.name in idle_names)
-            if (
-                self._interval_number - position
-            ) % intervals == 0:  # the position spreads the members over the intervals
+            # The position spreads the members over the intervals.
+            if (self._interval_number - position) % intervals == 0:
                 due.append(member)
         return due
 
@@ -160,13 +163,13 @@ class ProbeSchedule:
         return has_watcher and not self.idleness.is_alert(now) and not self._members.gone
 
     def is_left_alone(self, member: Member, now: float) -> bool:
-        """Return whether a member is resting, and this node has no news that it could have missed."""
+        """Return whether a member can be left to its watcher, and this node has no news that it could have missed."""
         self._follow_table()
-        return self._is_resting(member, now) and not self.idleness.is_alert(now)
+        return self._can_leave_to_watcher(member, now) and not self.idleness.is_alert(now)
 
     def find_watcher(self, name: str) -> Member | None:
         self._follow_table()
-        return self._watchers.get(name)
+        return self._watcher_by_name.get(name)
 
     def on_pinged(self, name: str, now: float) -> bytes:
         """Record a ping from a public member to this hidden node, and return the ack's payload. Go nodes get none."""
@@ -182,19 +185,19 @@ class ProbeSchedule:
 
     def on_ack(self, name: str, *, is_idle: bool) -> None:
         """Record whether a member's ack has said that it is idle, which counts only if it has a watcher."""
-        if is_idle and name in self._watchers:
-            self._idle.add(name)
+        if is_idle and name in self._watcher_by_name:
+            self._idle_names.add(name)
         else:
-            self._idle.discard(name)
+            self._idle_names.discard(name)
 
-    def on_answered(self, name: str, now: float) -> None:
+    def on_answered_in_turn(self, name: str, now: float) -> None:
         """Record that a member has answered in its turn, at the address that it advertises."""
         self._follow_table()
         self._answered_at[name] = now
 
     def on_missed(self, name: str) -> None:
         self._answered_at.pop(name, None)
-        self._idle.discard(name)
+        self._idle_names.discard(name)
 
     def end_rests(self) -> None:
         """Have every member probed again soon, as after a change in the table."""
@@ -203,21 +206,21 @@ class ProbeSchedule:
     def _get_watch_intervals(self, *, is_idle: bool) -> int:
         return self._idle_watch_intervals if is_idle else WATCH_INTERVALS
 
-    def _is_resting(self, member: Member, now: float) -> bool:
-        """Return whether a member's turn may be skipped: it is alive, has a watcher, and has answered in its turn
-        within the last RESTING_ROUNDS."""
+    def _can_leave_to_watcher(self, member: Member, now: float) -> bool:
+        """Return whether a member is *resting*, which means that its turn may be skipped: it is alive, has a watcher,
+        and has answered in its turn within the last RESTING_ROUNDS."""
         rest_s = RESTING_ROUNDS * len(self._members) * self._interval_s
-        is_watched = member.name in self._watchers and member.state is NodeState.ALIVE
+        is_watched = member.name in self._watcher_by_name and member.state is NodeState.ALIVE
         return is_watched and now < self._answered_at.get(member.name, -inf) + rest_s
 
     def _follow_table(self) -> None:
-        """If the table has changed, end all rests and pauses, and assign the watchers again."""
+        """If the table has changed, go back to probing every member in turn, and assign the watchers again."""
         if self._revision is self._members.revision:
             return
         self._revision = self._members.revision
         self._answered_at = {}
-        self._last_paused_interval = 0
-        self._idle = set()
+        self._skip_through_interval = 0
+        self._idle_names = set()
         self._rounds_begun = 0
         self.idleness.expect_news()
         self._assign_watchers()
@@ -229,11 +232,11 @@ class ProbeSchedule:
         hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
         watcher_names = sorted(public) if hidden else []  # most meshes have no hidden members, so save the sorting
 
-        self._watchers = {}
+        self._watcher_by_name = {}
         self._watched = []
         for position, (name, member) in enumerate(hidden):
             watcher_name = watcher_names[position % len(watcher_names)]
-            self._watchers[name] = public[watcher_name]
+            self._watcher_by_name[name] = public[watcher_name]
             if watcher_name == self._identity.name:
                 self._watched.append(member)
-        self._has_several_watchers = len(public) > 1
+        self._has_several_public_members = len(public) > 1

@@ -88,7 +88,7 @@ def test_late_acks_from_a_router_are_recognized_by_their_payload_but_earn_no_res
         pass_time(node, now + 0.8)
         node.receive_datagram(sealed(Ack(ping.seq_no, payload)), STRANGER, now + 0.8)
     assert node.get_lag("b") == pytest.approx(0.5 if payload else 0)
-    assert not node._schedule._idle
+    assert not node._schedule._idle_names
 
 
 @pytest.mark.parametrize(

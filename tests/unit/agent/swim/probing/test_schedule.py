@@ -44,7 +44,7 @@ class Scheduled:
                 self.schedule.idleness.stay_alert(self.now)
             if member := self.schedule.take_turn(self.now, is_healthy=is_healthy)[0]:
                 probed[member.name] += 1
-                self.schedule.on_answered(member.name, self.now)
+                self.schedule.on_answered_in_turn(member.name, self.now)
             self.schedule.take_watched(self.now)
         return probed
 
