@@ -121,7 +121,6 @@ SETS: Final = {
             "Door.__init__: 0 -> *": "the first call of `_take_check` sets both",
             "*: *door is not None and * -> exchange.gossip_key is not None": "only a node with a door has gossip keys",
             "Streams._on_connected: * -> exchange.is_knock": "only a node with a door knocks",
-            "Streams._on_unsealed_answer: * -> may_be_unsealed": "the pattern has matched, so there is a message",
             "Streams._on_unsealed_answer: * -> was_sent_bare": (
                 "a node that refuses unsigned ones sends no other request without an envelope"
             ),

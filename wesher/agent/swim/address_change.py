@@ -25,13 +25,13 @@ RESEND_INTERVAL_S: Final = 0.3  # seconds until the packet with both messages is
 
 class AddressChange:
     """The progress of an address change. The new address goes out to all members at `announce_at`, and the
-    `direct_recipients` (names of wesher nodes) get it again, with the leave, at `resend_at`. By `over_at`, members have
-    stopped checking the former address."""
+    `direct_recipients` (names of wesher nodes) get it again, with the leave, at `resend_at`. By `checks_end_at`,
+    members have stopped checking the former address."""
 
     def __init__(self) -> None:
         self.announce_at = inf
         self.resend_at = inf
-        self.over_at = inf
+        self.checks_end_at = inf
         self.direct_recipients: Collection[str] = ()
 
     @property
@@ -42,7 +42,7 @@ class AddressChange:
     @property
     def deadline(self) -> float:
         """The time of the next action, or infinity if there is none."""
-        return min(self.announce_at, self.resend_at, self.over_at)
+        return min(self.announce_at, self.resend_at, self.checks_end_at)
 
     def begin(self, now: float) -> bool:
         """Begin the change, or return False if one is already in progress, which will announce the latest address."""

@@ -83,28 +83,31 @@ class Identity:
         return ip is not None and Endpoint(ip, self.port) in self.former_endpoints
 
     def is_for_former_address(
-        self, ping: Ping, source_ip: IPv4Address | IPv6Address | None, local_ip: IPv4Address | IPv6Address | None
+        self, ping: Ping, source_ip: IPv4Address | IPv6Address | None, arrival_ip: IPv4Address | IPv6Address | None
     ) -> bool:
         """Return whether a ping is meant for a former address of this node, where it must no longer answer.
 
-        The ping came from `source_ip`, and arrived at this host's address `local_ip` (None if unknown). A *detour* is a
-        ping that was deliberately sent to an address that this node doesn't advertise (address_book.py). It may be
+        The ping came from `source_ip`, and arrived at this host's address `arrival_ip` (None if unknown). A *detour* is
+        a ping that was deliberately sent to an address that this node doesn't advertise (address_book.py). It may be
         answered at any of the host's current addresses."""
         if not ping.node:
             return False  # it names no receiver, so it is for whoever is there
         is_detour = not ping.source_node  # senders mark a detour by leaving out the source fields
-        if is_detour and self._is_alternate_version(local_ip):
+        if is_detour and self._is_alternate_version(arrival_ip):
             return False  # the alternate address may be translated, so it can arrive at any address of that version
-        if local_ip is None or local_ip != self.local_ip:
-            return self.is_former_ip(local_ip)
+        if arrival_ip is None or arrival_ip != self.local_ip:
+            return self.is_former_ip(arrival_ip)
 
         # The ping has arrived at `self.local_ip`, which this node doesn't advertise now, but may have before.
         if is_detour:
             return False
-        # Unless the node is hidden, a cloud translates its advertised address to this one, so pings for both arrive
-        # here. Those for the advertised address come from outside the private network.
+        if self.is_hidden:
+            return True  # a ping for its advertised address would have arrived at the overlay address
+
+        # A cloud translates the advertised address to `self.local_ip`, so pings for both arrive here. Only those from
+        # inside the private network can be meant for `self.local_ip` itself.
         is_from_inside = source_ip is not None and source_ip.is_private
-        return self.is_hidden or (self.is_moving and is_from_inside)
+        return self.is_moving and is_from_inside
 
     def _is_alternate_version(self, ip: IPv4Address | IPv6Address | None) -> bool:
         """Return whether this node has an `alternate_ip`, and `ip` is of the same IP version."""

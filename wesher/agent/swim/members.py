@@ -74,8 +74,9 @@ def decide_alive(
     if known is None:
         if message.incarnation > last_ended_incarnation:
             return Decision.ACCEPT
-        # The name has ended with at least this incarnation. But 0 also stands for no record, so it gets no reply.
-        return Decision.REPLY_DEAD if message.incarnation > 0 else Decision.IGNORE
+        if message.incarnation > 0:  # then `last_ended_incarnation` is a real record, and the message is outdated
+            return Decision.REPLY_DEAD
+        return Decision.IGNORE
     if (message.addr, message.port) != (known.addr, known.port):
         return _decide_alive_elsewhere(known, message, is_self=is_self, is_holder_gone=is_holder_gone)
     if is_self:

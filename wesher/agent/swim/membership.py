@@ -157,14 +157,16 @@ class Membership:
         is_new_change = self._address_change.begin(now)
         if is_new_change:
             self._mark_self_left(self.me.incarnation, now)
-        else:  # the change in progress has already sent the next incarnation, so this address needs a higher one
+        else:
+            # The change in progress has sent its address with the next incarnation. Use that incarnation up, so that
+            # this address gets a higher one.
             self._members.put(replace(self.me, incarnation=self._next_incarnation()))
         self._members.put(replace(self.me, meta=meta))
 
         # The host may still hold the old address, so ignore pings for that for a while (`is_for_former_address`).
         if self._identity.local_ip is not None:
             self._identity.is_moving = True
-            self._address_change.over_at = now + MOVE_S
+            self._address_change.checks_end_at = now + MOVE_S
         self._send_address_change(direct_recipients, now)
 
     def announce_on_link(self) -> None:
@@ -299,8 +301,8 @@ class Membership:
         if now >= self._address_change.announce_at:  # the leave has spread, so announce the new address
             self._address_change.end()
             self.add_local_node(self.me.meta, self._next_incarnation(), now)
-        elif now >= self._address_change.over_at:  # members have stopped checking the former address
-            self._address_change.over_at = inf
+        elif now >= self._address_change.checks_end_at:  # members have stopped checking the former address
+            self._address_change.checks_end_at = inf
             self._identity.is_moving = False
         elif now >= self._address_change.resend_at:
             self._send_address_change(self._address_change.direct_recipients, now)
@@ -416,17 +418,17 @@ class Membership:
         known = self._members.get(message.node)
         ended_incarnation = self._get_ended_incarnation(message.node, now)
         if known is None and ended_incarnation >= message.incarnation:
-            # The member has been forgotten, and needs a higher incarnation to return, so make it refute its death. Tell
-            # it at `source`, because its advertised address may be out of reach, and again in the next push/pull,
-            # because UDP may be blocked.
+            # The member has been forgotten, and needs a higher incarnation to return. Accuse it, so that it refutes
+            # that with a higher one. Send a suspicion to `source`, because its advertised address may be out of reach.
+            # In case UDP is blocked, also list it as dead in the next push/pull.
             member = Member.from_alive(message, now)
             to = self._outbox.address(member)._replace(endpoint=source)
             self._outbox.send_exactly(to, Suspect(ended_incarnation, message.node, self._identity.name))
             self._outbox.add_to_next_join(source, replace(member, incarnation=ended_incarnation, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
-            # The member itself has answered at the address in the table, so accept any new address in `message` without
-            # probing the old one. The probe might never fail: a server that has learned its public address still
-            # answers at its private one.
+            # The member itself has answered at the address in the table, so no other node holds its name there. With
+            # `is_holder_gone`, a new address in `message` is accepted without waiting for a probe of the old one to
+            # fail. It might never fail: a server that has learned its public address still answers at its private one.
             self._on_alive(message, now, is_holder_gone=True)
 
     def recall_requester(self, request: PushPull, now: float) -> Member | None:
@@ -617,15 +619,16 @@ class Membership:
             return
         self._outbox.send_only(Member.from_alive(message, now), reply)
 
-        # The member may still be running with the announced incarnation if that is the last one known here. With
-        # certificates, any incarnation counts, because the one in `reply` may stem from a forged message.
-        may_be_current = message.incarnation == reply.incarnation or self._requires_certificates
+        # The announcement may come from a member that is still running if its incarnation is the last one known here.
+        # With certificates, assume so for any incarnation, because the one in `reply` may stem from a forged message.
+        may_be_running = message.incarnation == reply.incarnation or self._requires_certificates
         is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
         is_forgotten = self._members.get(message.node) is None
 
-        # This node has no tunnel to a forgotten member, so the reply may not arrive. Also send a suspicion to another
-        # member, the messenger. Those that still think the forgotten one alive will pass the suspicion on to it.
-        if is_forgotten and (may_be_current or is_hidden):
+        # This node has no tunnel to a forgotten member, so the reply may not arrive, least of all at a hidden one. Also
+        # send a suspicion to another member, the messenger. Members that still think the forgotten one alive will pass
+        # the suspicion on to it.
+        if is_forgotten and (may_be_running or is_hidden):
             messenger = self._choose_messenger(source)
             if messenger is not None:
                 self._outbox.send_only(messenger, Suspect(reply.incarnation, reply.node, self._identity.name))

@@ -238,16 +238,16 @@ class Node:
             config, identity, self._outbox, self._stream_table, self._server, self.counters, is_rival, door
         )
 
-        # The earliest times for three reactions, each of which is allowed once per second.
-        self._link_answer_at = now
-        self._introduce_at = now
-        self._knock_back_at = now
+        # This node dials another in three situations, each at most once per second. These are the next allowed times.
+        self._link_answer_at = now  # a member is searching the link
+        self._rejoin_at = now  # a member has restarted, and no longer knows this hidden node
+        self._knock_back_at = now  # a stranger may have a certificate for this node
 
         # As in memberlist, the first deadlines are random, so that nodes that start together don't act in step.
         self._gossip_at = now + rng.uniform(0, config.gossip_interval)
         self._probe_at = now + rng.uniform(0, config.probe_interval)
         self._push_pull_at = now + rng.uniform(config.push_pull_interval, 2 * config.push_pull_interval)
-        self._haste = 1.0  # the fraction of the usual interval to wait after the next push/pull
+        self._push_pull_scale = 1.0  # the fraction of the usual interval to wait after the next push/pull
         self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
 
         self._membership.set_wall_clock(seconds_since_2020, now)
@@ -632,8 +632,8 @@ class Node:
             if not isinstance(message, Alive):
                 continue
             member = self._members.get(message.node)
-            if member is not None and member.is_live and now >= self._introduce_at:
-                self._introduce_at = now + 1.0
+            if member is not None and member.is_live and now >= self._rejoin_at:
+                self._rejoin_at = now + 1.0
                 self.join([member.endpoint], now)
 
     def _maybe_join_link_sender(self, source: Endpoint, now: float) -> None:
@@ -668,8 +668,9 @@ class Node:
             self._probe_and_reap(now)
 
         if now >= self._push_pull_at:
-            self._haste = min(1.0, 2 * self._haste)  # a shortened interval doubles until it is the usual one again
-            self._push_pull_at = now + self._haste * self._compute_push_pull_interval()
+            # A shortened interval doubles until it is the usual one again.
+            self._push_pull_scale = min(1.0, 2 * self._push_pull_scale)
+            self._push_pull_at = now + self._push_pull_scale * self._compute_push_pull_interval()
             is_idle = self._schedule.is_idle(now)
             if self._schedule.idleness.take_push_pull(is_idle=is_idle):
                 self._start_push_pull(now)
@@ -942,7 +943,7 @@ class Node:
         """Bring the next push/pulls forward. A hidden node often needs that: gossip reaches it only through its
         tunnels, so it misses joins and new keys while they open, or after its relay has restarted with a new key."""
         self._schedule.idleness.stay_alert(now)
-        self._haste = HASTE
+        self._push_pull_scale = HASTE
         self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
 
     def _start_push_pull(self, now: float) -> None:

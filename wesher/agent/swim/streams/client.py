@@ -211,7 +211,7 @@ class Streams:
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
-        # This flag only serves to report a result, and no result is reported for a probe's ping.
+        # Mark the request as sent, unless it is a probe's ping. Only reports of a result use this, and a ping has none.
         exchange.is_request_sent = exchange.probe is None
 
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
@@ -347,9 +347,10 @@ class Streams:
                 return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)
             case ErrorReply():
                 return self._on_answer(stream, exchange, message, now)
-            case Ack() | PushPull(nodes=()) if may_be_unsealed and message is not None:
+            case Ack() | PushPull(nodes=()) if may_be_unsealed:
                 return self._on_answer(stream, exchange, message, now)
-        return self._finish(stream, _OTHER_RESPONDER)
+            case _:
+                return self._finish(stream, _OTHER_RESPONDER)
 
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
@@ -371,7 +372,7 @@ class Streams:
             next_gossip_key = None
 
         if is_worth_repeating:
-            if exchange.member_name:  # nobody else may answer in that member's place
+            if exchange.member_name:  # the query is for one particular member, so don't repeat it for another node
                 return self._finish(stream, _OTHER_RESPONDER)
             if self._dial_again(exchange, next_gossip_key, now):
                 self._close(stream)
@@ -447,8 +448,8 @@ class Streams:
         if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
 
-        # A request that was sent and then failed counts as unreadable, unless a door or a rate limit refused it. Such a
-        # refusal shows that the two nodes can read each other's messages.
+        # The other node has understood the request if it has served it, or if its door or rate limit has refused it.
+        # After any other failure of a request that was sent, assume that the two can't read each other's messages.
         is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
         if exchange.is_request_sent and not is_understood:
             is_unreadable = True
