@@ -345,7 +345,7 @@ class Agent:
         monitor = self.monitor
         tunnels = self.tunnels
         owner_problems = self.keys.statements.problems
-        has_unanswered_handshakes = bool(tunnels.recovery.unanswered.keys)
+        has_unanswered_handshakes = bool(tunnels.recovery.unanswered.public_keys)
 
         # Any of these would explain why a contact refuses this node.
         is_refusal_explained = bool(monitor.name_problem or monitor.clock_skew_problem or owner_problems)

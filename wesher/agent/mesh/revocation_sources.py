@@ -111,7 +111,7 @@ class RevocationSources:
         key, endpoint = source
         slot = self._slots.pop(key, None)  # so that it moves to the end
         if slot is None:
-            former_endpoints = None
+            former_endpoints = []
             slot = _Slot(proven=endpoint, latest=endpoint)
             self._queue.append(key)
         else:

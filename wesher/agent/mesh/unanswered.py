@@ -41,15 +41,15 @@ def make_bitmap(public_keys: Iterable[bytes]) -> int:
 
 
 class UnansweredPeers:
-    """Tracks the live peers that have left this node's handshakes unanswered for long. `keys` are their public keys."""
+    """Tracks the live peers that have left this node's handshakes unanswered for long, in `public_keys`."""
 
     def __init__(self) -> None:
-        self.keys: set[bytes] = set()
+        self.public_keys: set[bytes] = set()
         self._waiting_since: dict[bytes, float] = {}
         self._live_at: dict[bytes, float] = {}  # when each peer without a handshake was last seen live
 
     def observe(self, statuses: Mapping[bytes, PeerStatus], is_live: Callable[[bytes], bool], now: float) -> None:
-        """Update `keys` from WireGuard's `statuses`, which are keyed by public key.
+        """Update `public_keys`, the peers that don't answer, from WireGuard's `statuses` (keyed by public key).
 
         The wait for a peer starts when this node has sent to it without completing a handshake. It ends with a
         handshake, or once the peer hasn't been live for MAX_DEATH_S."""
@@ -58,7 +58,7 @@ class UnansweredPeers:
         for key, status in statuses.items():
             if status.last_handshake:
                 continue
-            # A wait goes on even if `tx_bytes` is back at 0, because a silent tunnel is reset for each path it tries.
+            # Trying another path resets the tunnel, and `tx_bytes` with it, so a running wait also proves a send.
             has_sent = status.tx_bytes or key in self._waiting_since
             if not has_sent:
                 continue
@@ -68,9 +68,9 @@ class UnansweredPeers:
         self._live_at = live_at
         self._waiting_since = waiting_since
 
-        # A peer must be live to get on the list, but not to stay there.
+        # An overdue peer is added only while it is live. Once added, it stays until its wait ends.
         overdue = [key for key, since in waiting_since.items() if now >= since + UNANSWERED_AFTER_S]
-        self.keys = {key for key in overdue if key in self.keys or is_live(key)}
+        self.public_keys = {key for key in overdue if key in self.public_keys or is_live(key)}
 
 
 class RequestedResets:

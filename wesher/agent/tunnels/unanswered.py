@@ -45,7 +45,7 @@ class HandshakeRecovery:
                 self._monitor.forget_timestamp(key)
 
     def _advertise(self) -> None:
-        keys = {key for key in self.unanswered.keys if not self._monitor.get_reach(key).is_go_node}
+        keys = {key for key in self.unanswered.public_keys if not self._monitor.get_reach(key).is_go_node}
         if keys != self._advertised and monotonic() >= self._advertised_at + MIN_ADVERTISING_INTERVAL_S:
             self._advertised = keys
             self._advertised_at = monotonic()

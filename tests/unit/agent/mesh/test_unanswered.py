@@ -37,7 +37,7 @@ def test_only_a_live_peer_that_has_long_ignored_handshakes_is_listed(
     peers = UnansweredPeers()
     peers.observe({KEY: first}, lambda _: is_live, 0.0)
     peers.observe({KEY: then}, lambda _: is_live, UNANSWERED_AFTER_S)
-    assert (KEY in peers.keys) is is_listed
+    assert (KEY in peers.public_keys) is is_listed
 
 
 def test_a_peer_that_keeps_failing_and_returning_stays_listed_until_it_is_gone_for_good() -> None:
@@ -45,7 +45,7 @@ def test_a_peer_that_keeps_failing_and_returning_stays_listed_until_it_is_gone_f
     listed = []
     for now, is_live in enumerate(([True] * 5 + [False] * 2) * 5 + [False] * 20):
         peers.observe({KEY: TRYING}, {KEY: is_live}.__getitem__, now)
-        if KEY in peers.keys:
+        if KEY in peers.public_keys:
             listed.append(now)
     assert listed == list(range(15, 42))
 

@@ -178,8 +178,9 @@ class Schedule:
 
 
 def _time_attempt(option: _Option, own_offer: Offer, peer_offer: Offer) -> Attempt:
-    """Return this end's part in an attempt: it sends from `delay_s` until `pause_s` after the relay's signal. The
-    latter is also how long the relay pauses the packets between the two ends."""
+    """Return this end's part in an attempt: when to start and stop sending, in seconds after the relay's signal.
+
+    With the signal, the relay pauses the packets between the two ends. The attempt lasts until that pause is over."""
     # `setup_ms`, the time that an end's helper needs, is doubled here and below, because it varies most on a busy host.
     head_start_s = 0.0
     if option.first_sender is not None:
@@ -187,13 +188,14 @@ def _time_attempt(option: _Option, own_offer: Offer, peer_offer: Offer) -> Attem
 
     # The end that is nearer to the relay gets the signal sooner, and waits for half the difference of the round trips.
     signal_lead_ms = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2
-    delay_s = signal_lead_ms / 1000
+    wait_for_peer_s = signal_lead_ms / 1000
     if option.first_sender is peer_offer:
-        delay_s += head_start_s
+        wait_for_peer_s += head_start_s
 
     slower_setup_ms = max(own_offer.setup_ms, peer_offer.setup_ms)
-    waiting_ms = own_offer.round_trip_ms + peer_offer.round_trip_ms + 2 * slower_setup_ms
-    pause_s = min(DRAIN_S + head_start_s + PROBING_S + waiting_ms / 1000, MAX_PAUSE_S)
+    overhead_ms = own_offer.round_trip_ms + peer_offer.round_trip_ms + 2 * slower_setup_ms
+    pause_s = min(DRAIN_S + head_start_s + PROBING_S + overhead_ms / 1000, MAX_PAUSE_S)
 
     latest_start_s = pause_s - PROBING_S
-    return Attempt(option.endpoint, delay_s=min(DRAIN_S + delay_s, latest_start_s), pause_s=pause_s)
+    delay_s = min(DRAIN_S + wait_for_peer_s, latest_start_s)
+    return Attempt(option.endpoint, delay_s=delay_s, pause_s=pause_s)
