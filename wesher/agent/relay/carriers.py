@@ -168,8 +168,8 @@ class _AcceptedCarrier(_Carrier):
     ) -> None:
         super().__init__(wireguard_port, remote)
         self.standing = Standing.SILENT
-        self._credit = _CREDIT_PACKETS[Standing.SILENT]
-        self.peer_key = b""
+        self._credit = _CREDIT_PACKETS[Standing.SILENT]  # how many more packets may be read in this standing
+        self.peer_key = b""  # the other end's public key, once WireGuard's status has shown it
         self.accepted_at = monotonic()
         self._handshakes = handshakes
         self._on_answered = on_answered

@@ -139,8 +139,8 @@ class PacketRelay:
         If two initiations cross, each end answers the other's and abandons its own, and WireGuard only retries after
         5 s. That is likely when both ends move to this relay at once, so the second one is dropped."""
         is_initiation = data[:4] == _INITIATION
-        # `called_at` has the times of the unanswered initiations *to* a client, by their sender's key.
-        is_crossing = is_initiation and now < sender.called_at.get(receiver.key, -inf) + _CROSSING_S
+        # An initiation crosses another if `sender` has just got one from `receiver`, and hasn't answered it.
+        is_crossing = is_initiation and now < sender.got_initiation_at.get(receiver.key, -inf) + _CROSSING_S
         if is_crossing:
             return False
         if not self._add_index(data[4:8], sender, now):  # the session index that the sender has chosen
@@ -148,10 +148,12 @@ class PacketRelay:
 
         # Remember an initiation until it is answered, or too old to cross another.
         if is_initiation:
-            receiver.called_at = {key: at for key, at in receiver.called_at.items() if now < at + _CROSSING_S}
-            receiver.called_at[sender.key] = now
+            receiver.got_initiation_at = {
+                key: at for key, at in receiver.got_initiation_at.items() if now < at + _CROSSING_S
+            }
+            receiver.got_initiation_at[sender.key] = now
         else:
-            sender.called_at.pop(receiver.key, None)
+            sender.got_initiation_at.pop(receiver.key, None)
         return True
 
     def _add_index(self, value: bytes, sender: _Client, now: float) -> bool:
@@ -197,7 +199,7 @@ class _Client:
     endpoint: Endpoint  # of WireGuard, in the overlay
     key: bytes  # its public key
     mac1: hashlib.blake2s = field(init=False)  # the keyed hash that authenticates an initiation to it
-    called_at: dict[bytes, float] = field(default_factory=dict)  # unanswered initiations to it, by the sender's key
+    got_initiation_at: dict[bytes, float] = field(default_factory=dict)  # only unanswered ones, by the sender's key
     paused_until: dict[bytes, float] = field(default_factory=dict)  # by the other client's key
 
     def __post_init__(self) -> None:

@@ -141,7 +141,7 @@ def test_old_unanswered_initiations_take_no_memory() -> None:
     mesh.initiate(a, b)
     mesh.now += 1
     mesh.initiate(c, b)
-    assert [*mesh.relay._by_address[b.ip].called_at] == [mesh.keys[c.ip]]
+    assert [*mesh.relay._by_address[b.ip].got_initiation_at] == [mesh.keys[c.ip]]
 
 
 def test_an_end_that_has_answered_can_start_a_new_handshake_at_once() -> None:
