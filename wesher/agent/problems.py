@@ -73,7 +73,7 @@ MAX_CONFLICTS: Final = 64  # a member can invent addresses forever
 
 OTHER_KEY_EXPIRY_S: Final = 90.0  # a missing member is tried more often than that
 
-_EXCLUSIONS: Final = frozenset(
+_CERTAIN_CAUSES: Final = frozenset(
     (
         Fault.NAME_TAKEN,
         Fault.TOKEN_NAME_TAKEN,
@@ -89,7 +89,7 @@ _EXCLUSIONS: Final = frozenset(
 )
 """Each of these keeps a node out of the mesh."""
 
-_REASONS_FOR_ISOLATION: Final = _EXCLUSIONS | {
+_CAUSES_IF_CUT_OFF: Final = _CERTAIN_CAUSES | {
     Fault.OWNER_MISSING,
     Fault.UNSIGNED_IGNORED,
     Fault.CLOCK_AHEAD,
@@ -125,11 +125,11 @@ def put_causes_first(problems: Iterable[str], *, is_alone: bool) -> list[str]:
     """
     faults = {problem: read_fault(problem).fault for problem in problems}
     is_cut_off = is_alone or Fault.NO_PUBLIC_MEMBER in faults.values()
-    # _EXCLUSIONS always keep a node out. _REASONS_FOR_ISOLATION adds faults that are only to blame if it is cut off.
-    possible_causes = _REASONS_FOR_ISOLATION if is_cut_off else _EXCLUSIONS
+    possible_causes = _CAUSES_IF_CUT_OFF if is_cut_off else _CERTAIN_CAUSES
 
     causes = [problem for problem, fault in faults.items() if fault in possible_causes]
-    if not causes:  # then the lack of a public member, which is usually a symptom, counts as the cause
+    if not causes:
+        # The lack of a public member is usually a symptom. With nothing else to blame, it counts as the cause.
         causes = [problem for problem, fault in faults.items() if fault is Fault.NO_PUBLIC_MEMBER]
     if not causes:
         return list(faults)
