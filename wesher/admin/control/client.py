@@ -17,7 +17,7 @@ import socket
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from typing import Any, ClassVar, Final, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Literal, Protocol, TypeVar
 
 from wesher.admin.control.answers import Failure
 from wesher.admin.control.public_answers import PublicView
@@ -54,6 +54,8 @@ class Answer(Protocol):
 
 
 _T = TypeVar("_T", bound=Answer)
+
+_TimeoutScope = Literal["whole_response", "each_chunk", "first_chunk"]
 
 
 class DaemonNotRunning(UserError):
@@ -92,7 +94,8 @@ def stream(socket_path: str, kind: type[_T], subpath: str = "", *, is_endless: b
     """
     query = _format_get_request(kind.PATH + subpath)
     with _translate_errors(socket_path, _REQUEST_TIMEOUT_S):
-        pieces = _exchange(socket_path, query, _REQUEST_TIMEOUT_S, is_stream=True, is_endless=is_endless)
+        timeout_covers: _TimeoutScope = "first_chunk" if is_endless else "each_chunk"
+        pieces = _exchange(socket_path, query, _REQUEST_TIMEOUT_S, timeout_covers=timeout_covers)
         with closing(pieces):
             lines = _split_lines(pieces)
             status = _parse_http_status(next(lines, b""))
@@ -173,13 +176,9 @@ def _translate_errors(socket_path: str, timeout_s: float) -> Iterator[None]:
 
 
 def _exchange(
-    socket_path: str, request: bytes, timeout_s: float, *, is_stream: bool = False, is_endless: bool = False
+    socket_path: str, request: bytes, timeout_s: float, *, timeout_covers: _TimeoutScope = "whole_response"
 ) -> Generator[bytes, None, None]:
-    """Send `request` and yield the response in chunks. Raises OSError if the connection fails or times out.
-
-    The timeout normally covers the whole response. With `is_stream` it starts anew for each chunk, and with
-    `is_endless` it only applies to the first.
-    """
+    """Send `request` and yield the response in chunks. Raises OSError if the connection fails or times out."""
     connect = delegate(connect_control_socket, socket_path)
     with drop_root_after_opening():
         deadline = time.monotonic() + timeout_s
@@ -195,9 +194,14 @@ def _exchange(
 
         while piece:
             yield piece
-            if is_stream:  # don't count the time that the caller took, which may be writing to a pager
+            if timeout_covers == "first_chunk":
+                connection.settimeout(None)
+            elif timeout_covers == "each_chunk":
+                # Start anew, so as not to count the time that the caller took, which may be writing to a pager.
                 deadline = time.monotonic() + timeout_s
-            connection.settimeout(None if is_endless else _remaining_seconds(deadline))
+                connection.settimeout(_remaining_seconds(deadline))
+            else:
+                connection.settimeout(_remaining_seconds(deadline))
             piece = connection.recv(1 << 16)
 
 
