@@ -79,7 +79,10 @@ class TunnelExaminer:
 
     def explain_status(self) -> list[str]:
         """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
-        tunnel, with the cause that `wesher why` would find. This also sets `subjects` and `unreached`."""
+        tunnel, with the cause that `wesher why` would find.
+
+        This also sets `subjects`, the peers that each line is about, and `unreached`, those without a working tunnel.
+        """
         if find_admission_fault(self._status):  # without tunnels, there is nothing to examine
             return [str(problem) for problem in self._status.problems]
         if any(find_faults(self._status)):  # give brief faults time to pass
@@ -94,14 +97,15 @@ class TunnelExaminer:
             errors.append(str(error))
 
         faults = [*find_faults(self._status), *tunnel_faults]
-        self.subjects = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
+        peers_by_line = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
 
         # A tunnel that works, but runs over TCP, may be hiding a closed UDP port.
         tcp_peers = [peer for peer in list_carried(self._status) if self._is_proven(peer.name)]
         if udp_fault := self._find_udp_fault(tcp_peers):
-            self.subjects[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
-        fault_lines = list(self.subjects)
-        return errors + fault_lines
+            peers_by_line[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
+
+        self.subjects = peers_by_line
+        return errors + list(peers_by_line)
 
     def _test_expected_tunnels(self) -> list[StatusFault]:
         """Test all tunnels that should work, remember the results, and return the faults of the broken ones. Raises
@@ -124,9 +128,9 @@ class TunnelExaminer:
         self, faults: Sequence[StatusFault], *, has_broken_tunnels: bool
     ) -> dict[str, tuple[Name, ...]]:
         """Look for the causes of `faults` by examining the tunnels to the first few nodes that they name. Return a line
-        for each fault that the tests don't supersede, mapped to the peers that it is about."""
-        distinct_names = dict.fromkeys(finding.examined for finding in faults if finding.examined is not None)
-        names = list(distinct_names)[:MAX_EXAMINED_PEERS]
+        for each fault, mapped to the peers that it is about. Leave out the agent's own inferences if the tests have
+        explained or disproved them."""
+        names = _list_nodes_to_examine(faults)
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
             results = pool.map(self._examine_tunnel_or_skip, names)
             steps_by_name: dict[Name | None, Mapping[str, Step]] = dict(zip(names, results, strict=True))
@@ -174,30 +178,38 @@ class TunnelExaminer:
         """Return the fault that may be the reason why the tunnels to `tcp_peers` run over TCP. Return None if there is
         none, or if this network just blocks UDP. carriers.py has the table that this follows."""
         ports = self._read_ports()
-        # Map each TCP peer to a comparable peer that this node does reach over UDP, or to None if there is none.
-        udp_peers = {peer.name: find_udp_peer(self._status, peer) for peer in tcp_peers}
+        udp_counterparts: dict[Name, Name] = {}  # for a TCP peer, a comparable peer that this node reaches over UDP
+        without_counterpart = []
+        tcp_peers_by_name = {peer.name: peer for peer in tcp_peers}
+        for name, peer in tcp_peers_by_name.items():
+            counterpart = find_udp_peer(self._status, peer)
+            if counterpart is None:
+                without_counterpart.append(name)
+            else:
+                udp_counterparts[name] = counterpart
 
-        # This node is public. Its own ports are in doubt, unless UDP works with another peer.
         if not self._status.node.hidden:
-            names = abbreviate_list([name for name, udp_peer in udp_peers.items() if udp_peer is None])
+            # This node is public, so its own ports are in doubt wherever no other peer shows that UDP works.
+            names = abbreviate_list(without_counterpart)
             if not names:
                 return None
             return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports())
 
-        # This node is behind NAT. If its UDP reaches another peer, it is the TCP peer's ports that are closed.
-        closed_peers = [name for name, udp_peer in udp_peers.items() if udp_peer is not None]
-        if closed_peers:
+        if udp_counterparts:
+            # This node is behind NAT, and its UDP does reach other peers, so these TCP peers have closed their ports.
+            closed_peers = list(udp_counterparts)
             return Fault.NEEDLESSLY_OVER_TCP(
                 names=abbreviate_list(closed_peers),
-                other=udp_peers[closed_peers[0]],
+                other=udp_counterparts[closed_peers[0]],
                 port=ports.gossip,
                 wireguard_port=ports.wireguard,
             )
 
-        # If another node behind NAT (a witness) reaches any of these peers over UDP, it is this network that blocks it.
-        if not tcp_peers or any(self._find_witness(peer.name) for peer in tcp_peers[:MAX_EXAMINED_PEERS]):
+        if not tcp_peers:
             return None
-        names = abbreviate_list(list(udp_peers))
+        if any(self._find_witness(peer.name) for peer in tcp_peers[:MAX_EXAMINED_PEERS]):
+            return None  # another node behind NAT reaches one of them over UDP, so it is this network that blocks UDP
+        names = abbreviate_list(without_counterpart)
         return Fault.OVER_TCP(names=names, port=ports.gossip, wireguard_port=ports.wireguard)
 
     def _refresh_status(self) -> None:
@@ -358,8 +370,8 @@ class TunnelExaminer:
         return None
 
     def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
-        """Test the relayed path to `far`, and return its first fault or None. The two legs are examined without their
-        own relays, because endpoints can form a cycle."""
+        """Test the relayed path to `far`, and return its first fault or None. The legs to and from the relay are
+        examined without following their own relays, because those could lead back here, and recurse forever."""
         for start, end in ((self.own_name, relay), (relay, far)):
             fault = find_cause(self.examine_tunnel(start, end, follows_relay=False))
             if fault is not None:
@@ -430,10 +442,10 @@ class TunnelExaminer:
     def _add_outer_probe(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
         """Probe the peer's gossip port outside the tunnel, and return a copy of `tests` with the results."""
         probe = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
-        if probe is not None and probe.tcp_errno:
+        if probe is not None and probe.has_tcp_failed:
             probe = self._probe_redirected_port(gossip.ip) or probe
 
-        is_silent = probe is not None and probe.tcp_errno != 0
+        is_silent = probe is not None and probe.has_tcp_failed
         answers_echo = is_silent and measure_round_trip(gossip.ip) is not None
         return replace(tests, outer=probe, answers_echo=answers_echo)
 
@@ -536,8 +548,9 @@ class TunnelExaminer:
         fault = find_contact_fault(name, best, (gossip_port, ports.wireguard), self._explain_opening_ports)
         if fault is None:
             return Fault.NO_MEMBER_HERE(name=name)
-        if fault.fault is Fault.UDP_CLOSED and probed.cluster_port_results:
-            # The contact's port isn't the cluster port. Such a port is for networks without UDP, so it needs none.
+        has_other_port = bool(probed.cluster_port_results)  # these only exist if the contact names another port
+        if fault.fault is Fault.UDP_CLOSED and has_other_port:
+            # Ports other than the cluster port are meant for networks without UDP, so closed UDP is no fault here.
             return Fault.NO_MEMBER_HERE(name=name)
         return fault
 
@@ -550,13 +563,14 @@ class TunnelExaminer:
         if fault := self._find_bridge_fault(best.endpoint.ip):
             return fault
 
-        if contact.port not in (0, cluster_port):
+        has_other_port = contact.port not in (0, cluster_port)  # it is 0 if the contact names no port
+        if has_other_port:
             if contact not in self.list_port_contacts():  # probably the port of some other service
                 return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
             if fault := find_port_fault(name, probed, contact.port, cluster_port):
                 return fault
 
-        is_host_silent = best.tcp_errno not in (0, ECONNREFUSED)
+        is_host_silent = best.has_tcp_failed and best.tcp_errno != ECONNREFUSED
         if is_host_silent and _is_remote_private(best.endpoint.ip):
             return Fault.NO_SUBNET(name=name)
         return None
@@ -604,6 +618,12 @@ def _add_peer_facts(facts: TunnelFacts, peer: ListedPeer) -> TunnelFacts:
         path="" if facts.local is None else describe_path(peer),
         is_punched=peer.path_reason == "punched",
     )
+
+
+def _list_nodes_to_examine(faults: Sequence[StatusFault]) -> list[Name]:
+    """Return the first few distinct nodes whose tunnels may reveal the causes of `faults`."""
+    distinct_names = dict.fromkeys(finding.examined for finding in faults if finding.examined is not None)
+    return list(distinct_names)[:MAX_EXAMINED_PEERS]
 
 
 def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:

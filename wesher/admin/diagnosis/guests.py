@@ -24,7 +24,7 @@ from wesher.common.access.policy import describe_target, parse_rules
 from wesher.common.access.rules import Rules
 from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.options import is_open_to
-from wesher.common.wording.faults import Fault
+from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.common.wording.text import Name
 
@@ -45,14 +45,23 @@ def examine_guest(
     rules = parse_rules(daemon.settings.get_text("allow"))
     steps["rules"] = _examine_rules(rules, status.node.name, guest, port)
 
-    firewalls = ingress.against_guests  # this host's other firewalls that close ports to guests
-    faults = ingress.find_closed_to_guests(rules)  # one for each of them, in the same order
-    for firewall, fault in zip(firewalls, faults, strict=True):
+    firewall_fault = _find_firewall_fault(ingress, rules, guest, port)
+    if firewall_fault is not None:
+        steps["firewall"] = broken(firewall_fault)
+    return steps
+
+
+def _find_firewall_fault(ingress: Ingress, rules: Rules, guest: GuestAddress, port: int) -> Diagnosis | None:
+    """Return the fault of the last of this host's other firewalls that closes `port` to the guest, or None. If `port`
+    is 0, any closed port counts."""
+    last_fault = None
+    faults = ingress.find_closed_to_guests(rules)  # one for each firewall in `against_guests`
+    for firewall, fault in zip(ingress.against_guests, faults, strict=True):
         is_about_port = not port or any(first <= port <= last for first, last in firewall.tcp)
         is_about_guest = firewall.source is not None and guest.address in firewall.source
         if is_about_port and is_about_guest:
-            steps["firewall"] = broken(fault)
-    return steps
+            last_fault = fault
+    return last_fault
 
 
 def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Step | None:

@@ -351,12 +351,13 @@ def find_broken_tunnels(
 
     names_by_symptom: dict[Fault, list[Name]] = {}
     for name, proof in proofs.items():
-        if proof.refusal:
+        if proof.refusal:  # the peer has told us why it has no tunnel to this node
             yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ", about=[name])
         elif proof.works:
             continue
         elif status.node.hidden:
-            # The cause may be this node's network, the peer's port or a relay. Only examining the tunnel can tell.
+            # This node is behind NAT, so the cause may be its network, the peer's port or a relay. Don't group such
+            # peers, because only examining each tunnel can tell.
             fault = Fault.RELAYED_SILENT if peers[name].is_hidden else Fault.TUNNEL_DOWN
             yield StatusFault(fault(name=name), examined=name)
         else:

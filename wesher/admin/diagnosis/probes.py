@@ -115,6 +115,11 @@ class EndpointResult:
     is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
 
     @property
+    def has_tcp_failed(self) -> bool:
+        """Whether the TCP connection could not be made."""
+        return self.tcp_errno != 0
+
+    @property
     def is_node(self) -> bool:
         """Whether a node of this mesh answers over TCP. Without a key, whatever accepts the connection counts."""
         return not self.tcp_errno and not self.is_foreign and self.has_cluster_key is not False
@@ -216,8 +221,9 @@ class EndpointProbe:
                 return [*tried, result]
             tried.append(result)
 
-        if self._keyring is not None and all(result.tcp_errno for result in tried):
-            tried[:2] = [self._probe_udp(result) for result in tried[:2]]
+        if self._keyring is not None and all(result.has_tcp_failed for result in tried):
+            with_udp_results = [self._probe_udp(result) for result in tried[:2]]
+            return with_udp_results + tried[2:]
         return tried
 
     # --- TCP
@@ -334,15 +340,17 @@ class EndpointProbe:
             return None
         if self._settings.advertised_addr not in (None, local_ip):
             return None  # a NAT may be in between, so other nodes send to another address
-        if reached.is_own_ip_reached is False:  # the node has already failed to connect back
+        if reached.is_own_ip_reached is False:  # the node has already failed to connect back over TCP
             is_behind_nat = reached.own_ip != local_ip
-            return None if is_behind_nat else False
+            if is_behind_nat:
+                return None  # the NAT explains that failure, so it says nothing about our port
+            return False
 
         reply_ip = reached.own_ip or local_ip
         reply_to = reply_ip.packed, self._settings.gossip_port
         with self._own_port_lock:
             receiver = self._ping(udp, reply_to=reply_to, reply_sockets=[gossip_socket])
-        if receiver is udp:
+        if receiver is udp:  # the node has ignored `reply_to`, so our gossip port remains untested
             return None
         return receiver is gossip_socket
 
@@ -358,15 +366,15 @@ class EndpointProbe:
 
         # The full size doesn't get through, so try the largest that still might, and the common ones below it.
         kernel_mtu = _read_path_mtu(udp, endpoint)
-        largest_untried = needed_bytes - 1
-        upper_bound = min(kernel_mtu, largest_untried)
+        just_below_full_size = needed_bytes - 1
+        upper_bound = min(kernel_mtu, just_below_full_size)
         smaller_sizes = [size for size in _COMMON_PACKET_SIZES if size < upper_bound]
         answered_sizes = self._find_answered_sizes(udp, [upper_bound, *smaller_sizes], header_bytes)
         if answered_sizes:
             return max(answered_sizes)
 
-        # No size was answered, so all that we have is the kernel's limit, if it knows of a lower one.
-        if kernel_mtu < largest_untried:
+        # No size was answered, so fall back on the kernel's path MTU, if that has lowered the upper bound.
+        if kernel_mtu < just_below_full_size:
             return kernel_mtu
         return None
 

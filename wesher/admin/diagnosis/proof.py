@@ -188,9 +188,10 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
     if time.monotonic() >= deadline:
         return None
 
-    near_reports: list[ListedPeer | Tunnel | None] = [peer]
+    # Each round collects a report from both ends, stops if the reports allow a verdict, and else sends test packets.
+    near_reports: list[ListedPeer | Tunnel | None] = [peer]  # the first is the baseline for the byte counters
     far_reports: list[Tunnel | None] = []
-    answer_ms = None  # of the test packets that each round ends with
+    answer_ms = None  # the round-trip time, if the previous round's test packets were answered
     is_repeated = False  # whether the test has started over, which it does at most once
     while True:
         near, far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
@@ -201,8 +202,8 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         if answer_ms is not None and proof.comes_back:
             return Proof(answer_ms)
         has_peer_failed = near.state == "failed"
-        # A refusal only counts from the third round on, because a new node takes a moment to be accepted.
-        is_refused = proof.refusal is not None and len(far_reports) > 2
+        round_number = len(far_reports)
+        is_refused = proof.refusal is not None and round_number >= 3  # a new node takes a moment to be accepted
         if has_peer_failed or is_refused or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 
@@ -212,7 +213,7 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
             needs_repetition = far.tunnel is None and proof.comes_back and not is_repeated
             if not needs_repetition:
                 return _conclude_at_deadline(proof)
-            near_reports = [near.tunnel]
+            near_reports = [near.tunnel]  # the new baseline
             deadline += MAX_SILENCE_S
             is_repeated = True
 
@@ -260,7 +261,7 @@ def infer_packet_arrival(
 ) -> bool | None:
     """Return whether the sender's packets arrive at the receiver, or None if their byte counters don't tell. Each
     argument is that end's reports, oldest first, with None where it gave none."""
-    if receiver[0] is None or receiver[-1] is None:
+    if receiver[0] is None or receiver[-1] is None:  # the counter must be known at the start and at the end
         return None
 
     received_bytes = _sum_increases([report.rx_bytes for report in receiver if report is not None])
@@ -271,11 +272,19 @@ def infer_packet_arrival(
         if not may_be_initiations:
             return True
 
-    # The sender's last report is left out, because the packets that it adds may still be in flight.
-    sent_counts = [report.tx_bytes for report in sender[:-1] if report is not None]
-    if sent_counts and sent_counts[-1] - sent_counts[0] >= _MIN_LOST_BYTES:
+    # Nothing is known to have arrived. That only shows a loss if enough has been sent.
+    if _count_sent_bytes(sender) >= _MIN_LOST_BYTES:
         return False
     return None
+
+
+def _count_sent_bytes(reports: Sequence[ListedPeer | Tunnel | None]) -> int:
+    """Return how many bytes an end has sent over the course of its reports, or 0 if they don't tell. The last report is
+    left out, because the packets that it adds may still be in flight."""
+    counts = [report.tx_bytes for report in reports[:-1] if report is not None]
+    if not counts:
+        return 0
+    return counts[-1] - counts[0]
 
 
 def _sum_increases(counts: Sequence[int]) -> int:

@@ -57,19 +57,28 @@ def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
     if name is None or key is None or gossip_key is None:
         return _explain_unconfirmed_approval(node, net, daemon.interface)
 
-    # Prefer the configured address. The agent may lie, so only use its address if that can be derived from the name.
-    # `address` stays empty for the name's first derived address, which the command doesn't need to mention.
-    address = settings.find("address") or ""
-    is_agent_plausible = is_derived(_read_own_range(settings, net), name.encode(), node.overlay_addr)
-    if not address and is_agent_plausible:
-        address = _describe_given_address(net, Name(name), node.overlay_addr)
-
-    signed_address = ip_address(address) if address else derive(net, name.encode(), 0)
+    address_argument = _choose_address_argument(settings, net, name, node.overlay_addr)
+    signed_address = ip_address(address_argument) if address_argument else derive(net, name.encode(), 0)
     fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
     return Fault.NOT_SIGNED_YET(
-        approval=_make_approve_command(Name(name), fingerprint, address).removeprefix("wesher-owner "),
-        command=_make_approve_command(Name(name), _join_keys(key, gossip_key), address),
+        approval=_make_approve_command(Name(name), fingerprint, address_argument).removeprefix("wesher-owner "),
+        command=_make_approve_command(Name(name), _join_keys(key, gossip_key), address_argument),
     )
+
+
+def _choose_address_argument(settings: ConfiguredSettings, net: Network, name: str, reported: Address) -> str:
+    """Return the address for the approve command, or "" to approve the first address that is derived from `name`.
+
+    The configured address comes first. The agent may lie, so the address that it has `reported` is only used if it can
+    be derived from the name.
+    """
+    configured = settings.find("address")
+    is_reported_plausible = is_derived(_read_own_range(settings, net), name.encode(), reported)
+    if configured:
+        return configured
+    if is_reported_plausible:
+        return _describe_given_address(net, Name(name), reported)
+    return ""
 
 
 def _explain_unconfirmed_approval(node: OwnNode, net: Network, interface: str) -> Diagnosis:

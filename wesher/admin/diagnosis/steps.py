@@ -98,6 +98,11 @@ class TunnelFacts:
     wireguard_port: int
     port_advice: str
 
+    @property
+    def far_state(self) -> str | None:
+        """The gossip state in which the near end sees the far end. An End's `state` is always about the other end."""
+        return self.near.state
+
     def is_hidden(self, end: End) -> bool:
         """Return whether this end is behind NAT, which it shows by advertising its overlay address for gossip."""
         overlay_addr = self.near_addr if end is self.near else self.far_addr
@@ -123,7 +128,7 @@ def _check_member(facts: TunnelFacts) -> Step:
         if here.tunnel is not None and is_ignoring(here):  # it discards the other end's gossip
             return _make_refusal_step(here, there, here.tunnel.refusal)
 
-    far_state = near.state  # each end reports the state in which it sees the other
+    far_state = facts.far_state
     if far_state is None and near.failure:
         return unknown(f"{near.name} could not be asked: {near.failure}")
     if far_state is None:
@@ -145,15 +150,15 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     local = facts.local
     if facts.is_over_tcp:
         return _check_udp(facts)
-    if local is None or local.outer is None:
+    if local is None or local.outer is None:  # this host hasn't probed the port, so rely on the near end's report
         return _check_reported_ports(facts.near, far, facts)
 
-    # If the advertised address is silent, and the far end's packets come from another one, it is behind NAT.
-    probe = local.outer  # of the gossip port, outside the tunnel
-    is_silent = probe.tcp_errno != 0 and not probe.is_udp_answered
-    other_source = _get_proven_source(facts, facts.near)
-    if is_silent and other_source is not None:
-        return _make_undetected_nat_step(far, other_source)
+    probe = local.outer  # how the gossip port answered outside the tunnel
+    is_silent = probe.has_tcp_failed and not probe.is_udp_answered
+    unadvertised_source = _get_proven_source(facts, reporting=facts.near)
+    if is_silent and unadvertised_source is not None:
+        # The far end's packets come from another address than the silent one that it advertises, so it is behind NAT.
+        return _make_undetected_nat_step(far, unadvertised_source)
 
     ports = facts.gossip_port, facts.wireguard_port
     fault = find_contact_fault(far.name, probe, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
@@ -206,17 +211,19 @@ def _check_return_path(facts: TunnelFacts) -> Step:
     near = facts.near
     far = facts.far
     if far.failure:
-        reason = "it has failed" if near.state == "failed" else far.failure
+        reason = "it has failed" if facts.far_state == "failed" else far.failure
         return unknown(
             f"{far.name} could not be asked ({reason}); run this on that node: sudo wesher why {near.name.argument}"
         )
     if far.tunnel is None:
         return unknown(f"{far.name} runs the Go wesher, which does not report this")
 
-    # `source_ip` is set if the near end's packets come from an address other than the one that it advertises.
-    is_seen_elsewhere = far.tunnel.source_ip is not None
-    if far.tunnel.is_tcp_open is False and is_seen_elsewhere and not facts.is_hidden(near):
-        return _make_undetected_nat_step(near, _get_proven_source(facts, far))
+    # The near end is behind NAT without knowing it if it advertises an address at which the far end can't connect,
+    # while its packets come from another address.
+    is_unreachable = far.tunnel.is_tcp_open is False
+    has_unadvertised_source = far.tunnel.source_ip is not None
+    if is_unreachable and has_unadvertised_source and not facts.is_hidden(near):
+        return _make_undetected_nat_step(near, _get_proven_source(facts, reporting=far))
     return _check_reported_ports(far, near, facts)
 
 
@@ -247,11 +254,12 @@ def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocol
     if facts.is_hidden(target):
         if local is None or not local.proof.works:
             return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
-        if asking.state == "failed":
-            # `asking` sees the target as failed. A firewall can't cause that, because a node behind NAT sends first.
+        is_target_seen_as_failed = asking.state == "failed"
+        if is_target_seen_as_failed:
+            # A node behind NAT sends first, so a closed port wouldn't make it look failed. Its agent must be down.
             return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
-        if target is facts.far and local.proof.answer_ms is None:
-            # Nothing at all has answered through the tunnel, so the target drops more than just this port.
+        if target is facts.far and local.proof.is_mute:
+            # WireGuard gets through, but none of our tests was answered, so the target drops more than this port.
             return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))
 
     is_this_node = local is not None and target is facts.near
@@ -324,19 +332,22 @@ def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
         nat_step = _blame_relay_or_nat(facts, proof)
         if nat_step is not None:
             return nat_step
-    if facts.near.state == "failed":  # the state in which the near end sees the far end
+    if facts.far_state == "failed":
         return unknown(f"no response through the tunnel because {far.name} has failed")
-
-    if proof.works:
-        # WireGuard itself gets through, so the far end's firewall drops what comes out of the tunnel.
-        if local.ping_ban:  # we couldn't ping, so for all we know, only the gossip port is closed
-            return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
-        return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
+    if proof.works:  # no test was answered, but WireGuard's byte counters show that packets get through
+        return _blame_far_firewall(facts, local)
 
     if local.outer is not None and local.outer.is_wireguard_port_closed:
         return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=facts.wireguard_port))
     fault = classify_broken_tunnel(proof)
     return broken(fault(names=far.name, port=facts.wireguard_port, open_ports=facts.port_advice))
+
+
+def _blame_far_firewall(facts: TunnelFacts, local: LocalTests) -> Step:
+    """Return the step for a working tunnel whose far end seems to drop the packets that come out of it."""
+    if local.ping_ban:  # we couldn't ping, so for all we know, only the gossip port is closed
+        return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
+    return broken(Fault.TUNNELLED_DROPPED(name=facts.far.name, interface=facts.interface))
 
 
 def _lacks_recent_handshake(end: End) -> bool:
@@ -356,13 +367,13 @@ def _blame_relay_or_nat(facts: TunnelFacts, proof: Proof) -> Step | None:
 
     near = facts.near
     far = facts.far
-    lacks_path = facts.relay is None and not facts.is_punched
+    lacks_path = facts.relay is None and not facts.is_punched  # neither a relay, nor a direct path through both NATs
     if facts.is_hidden(near) and facts.is_hidden(far) and lacks_path:
         fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
         return broken(fault(names=far.name, other_name=near.name))
     if facts.is_hidden(far):
         return broken(facts.firewall_fault or Fault.HIDDEN_SILENT(name=far.name, other=near.name))
-    if facts.is_hidden(near) and not proof.arrives and near.state != "failed":
+    if facts.is_hidden(near) and not proof.arrives and facts.far_state != "failed":
         return broken(Fault.HIDDEN_BLOCKED(name=far.name, hidden=near.name, port=facts.wireguard_port))
     return None
 
@@ -435,7 +446,7 @@ def examine(facts: TunnelFacts) -> dict[str, Step]:
     steps: dict[str, Step] = {}
     for name, rule in RULES.items():
         steps[name] = rule(facts)
-        if name == "member" and facts.near.state in (None, "left"):
+        if name == "member" and facts.far_state in (None, "left"):
             break
         if name == "tunnel" and facts.path and steps[name].state is StepState.GOOD:
             steps["path"] = good(facts.path)  # a relayed path is slower, but not broken

@@ -67,9 +67,9 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
             member = _find_member(members, endpoint)
             subnet_steps = examine_subnet_host(examiner, status, members, endpoint)
 
-    # An address in a subnet is examined as a host there, even if it is a member's, unless that member is this node.
     far = Name(target) if member is None else member.name
-    if subnet_steps and far != examiner.own_name:
+    is_in_known_subnet = bool(subnet_steps)
+    if is_in_known_subnet and far != examiner.own_name:  # even if the address also belongs to another member
         return far, subnet_steps
     if member is None:
         return far, _examine_non_member(examiner, far)
@@ -87,16 +87,16 @@ def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]
 
 def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
     """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
-    # A member that joined with a token also looks failed once the token expires, but then it is no longer approved.
+    # Requiring `approved` excludes a member whose token has merely expired, which is listed as failed too.
     is_failed_token_node = member.token is not None and member.approved and member.state == "failed"
-    if is_failed_token_node and examiner.find_peer(member.name) is None:
+    if is_failed_token_node and examiner.find_peer(member.name) is None:  # it has dropped out of this node's peers
         return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}
 
     steps = examine_pair(examiner, examiner.own_name, member.name)
     if not target.port:
         return steps
 
-    if target in examiner.list_port_contacts():
+    if target in examiner.list_port_contacts():  # --join names this port, so wesher itself should answer there
         steps["connection"] = examiner.examine_port_contact(target)
     elif member.overlay_addr is not None and "tunnel" in steps:  # the steps may have stopped before the tunnel
         service = Endpoint(member.overlay_addr, target.port)
@@ -181,10 +181,11 @@ def examine_subnet_route(
 
 
 def examine_own_service(name: Name, service: Endpoint) -> Step:
-    """Return whether a program on this node, `name`, accepts connections at its overlay address, and if not, where it
-    listens instead. Connecting comes first, because a container's published port may have no socket on the host."""
+    """Return the step that says whether a program on this node, `name`, accepts connections at the overlay endpoint
+    `service`, and if not, where it listens instead."""
     if is_confined(os.geteuid()):
         return unknown(_CONFINED)
+    # Connect before looking for a listening socket, because a container's published port may have none on the host.
     if _accepts_connections(service):
         return good(f"{service} accepts connections")
 
@@ -194,7 +195,7 @@ def examine_own_service(name: Name, service: Endpoint) -> Step:
         return unknown(f"a program listens on {service}, but does not accept a connection from {name} itself")
 
     if not addresses and _accepts_connections(Endpoint(_LOCALHOST, service.port)):
-        addresses = [_LOCALHOST]
+        addresses = [_LOCALHOST]  # no socket is listed, but something answers there, such as a published port
     if addresses:
         places = abbreviate_list(addresses)
         if all(address.is_loopback for address in addresses):
@@ -365,8 +366,10 @@ def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
 
 
 def _probe_host(target: Endpoint) -> Step | None:
-    """Ping the target or connect to it, and return the step "connection", or None if it stays silent."""
-    if target.port == 0:
+    """Connect to the target, and return the step "connection", or None if it stays silent. If the user has named no
+    port, ping the host first, and fall back on connecting to DISCARD_PORT."""
+    is_host_only = target.port == 0
+    if is_host_only:
         round_trip_ms = measure_round_trip(target.ip)
         if round_trip_ms is not None:
             return good(f"{target.ip} responded in {round_trip_ms:.1f} ms")
@@ -375,7 +378,7 @@ def _probe_host(target: Endpoint) -> Step | None:
     try:
         socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        if target.port == 0:  # the user asked about the host, and a refusal shows that it is up
+        if is_host_only:  # even a refusal shows that the host is up
             return good(f"{target.ip} responded")
         return broken(Fault.SERVICE_REFUSES(name=Name(str(target.ip)), address=target.ip, port=target.port))
     except OSError:

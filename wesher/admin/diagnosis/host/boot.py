@@ -20,16 +20,19 @@ def find_blocking_failure(interface: str) -> Iterator[Diagnosis]:
     """Yield a fault if wesher-block.service, or its instance for `interface`, has failed since the boot. That unit
     blocks the overlay addresses until wesher has started."""
     service = find_helper_service(interface)
+    if not service:  # systemd doesn't run this interface's helper
+        return
     _, _, instance_name = service.partition("@")
     unit = Instance(instance_name).get_unit("block")
     path = f"/run/{unit}.failed"
-    if not service or not os.path.exists(path):
+    if not os.path.exists(path):
         return
 
-    directory = ""
+    # If the unit failed because a directory wasn't mounted in time, the file names that directory.
+    late_mount = ""
     with suppress(PermissionError):
-        directory = read_text(path).strip()  # the mount that the unit couldn't wait for, if that is why it failed
-    if directory:
-        yield Fault.MOUNTED_TOO_LATE(directory=directory, path=path)
+        late_mount = read_text(path).strip()
+    if late_mount:
+        yield Fault.MOUNTED_TOO_LATE(directory=late_mount, path=path)
     else:
         yield Fault.NOT_BLOCKED_AT_BOOT(unit=unit, path=path)

@@ -137,6 +137,7 @@ def read_ingress(
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return ingress
 
+    # Describe the packets to try against the rules: new connections from any node to any port, and our replies.
     tunnel = frozenset([interface])
     tcp = Packet(
         arrives_by=tunnel,
@@ -160,11 +161,11 @@ def read_ingress(
         return replace(ingress, is_readable=False)
 
     # Leave out the ports that are redirected, as to a container, because those never pass the input chains.
-    tcp = _exclude_translated(tcp, prerouting_chains)
-    udp = _exclude_translated(udp, prerouting_chains)
+    input_tcp = _exclude_translated(tcp, prerouting_chains)
+    input_udp = _exclude_translated(udp, prerouting_chains)
     wesher_ports = [*own_ports, read_port(read_text(GUESTS_FILE))]
-    firewalls = tuple(describe_firewall(base, tcp, udp) for base in dropping_chains)
-    against_guests = tuple(_find_against_guests(bases, tcp, guest_ports))
+    firewalls = tuple(describe_firewall(base, input_tcp, input_udp) for base in dropping_chains)
+    against_guests = tuple(_find_against_guests(bases, input_tcp, guest_ports))
     drops_replies = any(base.hook == "output" and _find_dropped(base, reply) for base in bases)
 
     return replace(
