@@ -109,9 +109,9 @@ def enforce(before: str, after: str) -> Sequence[str]:
 
     `before` is empty if there is no file yet.
 
-    This is for a mesh file: unlike in `replace_file_and_apply`, nothing is rolled back. Only the peers that differ are
-    touched, because `wg syncconf` makes wireguard-go reopen its socket and lose packets. Raises UserError if a step
-    fails, or the name server doesn't come up.
+    This is for guests that come from a mesh file. Unlike `replace_file_and_apply`, it rolls nothing back. It adds and
+    removes single peers, since `wg syncconf` would make wireguard-go reopen its socket and lose packets. Raises
+    UserError if a step fails, or the name server doesn't come up.
     """
     link = read_link(after)
     wanted_peers = _list_peers(after)
@@ -129,7 +129,7 @@ def enforce(before: str, after: str) -> Sequence[str]:
         _update_link()
         # Apply the plan again, because its fail-closed routes (gateway/interlock.py) need the link to be up.
         outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))
-    upkeep.warn_and_start_services(upkeep.Outcome())  # an empty outcome prints no warnings; the caller gets them
+    upkeep.warn_and_start_services(upkeep.Outcome(warnings=()))  # print no warnings, since we return them instead
 
     _add_missing_peers(wanted_peers)
     needs_name_server = any(guest.names for guest in read_guests(after))

@@ -44,27 +44,27 @@ def read_guest_record(instance: Instance) -> GuestRecord:
     except OSError as error:
         return GuestRecord(problem=f"{path} cannot be read: {error.strerror}; fix that")
 
-    keys = []
-    addresses = []
-    known = []
+    revoked_keys = []
+    revoked_addresses = []
+    known_guests = []
     is_intact = _HEADING in lines
     for line in lines:
         try:
             if line.startswith("guest "):
-                known.append(_parse_guest(line))
+                known_guests.append(_parse_guest(line))
             elif line.endswith("="):  # the padding of a key in base64
-                keys.append(parse_public_key(line))
+                revoked_keys.append(parse_public_key(line))
             elif line != _HEADING:
                 address, _, _zone = line.partition("%")
-                addresses.append(ip_address(address))
+                revoked_addresses.append(ip_address(address))
         except ValueError:
             is_intact = False
 
     problem = ""
     if not is_intact:
         problem = f"the record of guests in {path} is damaged; replace it with another node's copy"
-    retired = Retired(keys=tuple(keys), addresses=tuple(addresses))
-    return GuestRecord(retired, tuple(known), problem)
+    retired = Retired(keys=tuple(revoked_keys), addresses=tuple(revoked_addresses))
+    return GuestRecord(retired, tuple(known_guests), problem)
 
 
 def _parse_guest(line: str) -> KnownGuest:
