@@ -35,6 +35,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     the previous version, and an error would leave the package half-configured.
     """
     with layout.lock(), umask(0o022):
+        # `go_files` are those of an installed Go wesher, if there is one. With `take_over`, this release replaces it.
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
         _check_location(release, is_packaged=is_packaged)
         outdated = _choose_services_to_restart(release, is_packaged=is_packaged)
@@ -48,9 +49,10 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         if can_run_services():
             _restart_services(outdated, release, say, can_roll_back=not is_packaged)
             _renew_one_shot_services()
-            keeps_go_wesher = bool(go_files) and not take_over
-            if not keeps_go_wesher:
-                _provide_wireguard(start=not go_files)
+            if not go_files:
+                _provide_wireguard(start=True)
+            elif take_over:
+                _provide_wireguard(start=False)  # the Go wesher may still have the link
 
         if not is_packaged:
             layout.remove_old_releases()

@@ -61,13 +61,12 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
         return
 
     copies = _list_copies(release)
-    links = {**COMMANDS, CURRENT: os.path.basename(release)}
+    links = {**COMMANDS, CURRENT: os.path.basename(release)}  # each symbolic link, and its target
     files = {*copies, *links}
-    directories = _list_parents(files) - files
+    directories = _list_parents(files) - files  # a link may be a parent too, but is not a directory to create
 
     recorded = set(read_text(_RECORD).splitlines())  # the paths that earlier installations have created
-    needed = files | directories
-    obsolete = recorded - needed
+    obsolete = recorded - files - directories
     new_directories = sorted(path for path in directories if not os.path.exists(path))
     new_record = "".join(f"{path}\n" for path in sorted({*recorded, *files, *new_directories}))
 
@@ -76,6 +75,7 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
         for directory in new_directories:
             os.mkdir(directory)
 
+        # Preparing a file yields the function that renames it into place.
         renames = [stack.enter_context(prepare_file(_RECORD, new_record))]
         for path, source in copies.items():
             renames.append(stack.enter_context(prepare_file(path, read_text(source))))

@@ -41,7 +41,8 @@ def find_obstacle_after_boot(release: str) -> str:
     if "noexec" in mount_options[mount]:
         return f"wesher will not start after a reboot, because /etc/fstab mounts {mount} noexec; remove that option"
 
-    # If it isn't mounted now, the files are in the directory underneath. An unbooted image has no mounts to check.
+    # If it isn't mounted now, wesher's files are in the directory underneath, where the next boot's mount hides them.
+    # Only check this while systemd is running, because an unbooted image has nothing mounted yet.
     current_mounts = [line.split()[1] for line in read_text("/proc/self/mounts").splitlines()]
     if has_systemd() and str(mount) not in current_mounts:
         return f"the next boot will mount {mount} over wesher's files; uninstall wesher, mount it, and install again"

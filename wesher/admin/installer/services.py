@@ -161,7 +161,8 @@ def stop_everything() -> None:
     if os.path.isdir("/run/wesher.gateway"):
         _run_wesher("gateway", "--remove")
 
-    # Leaving also unblocks the addresses. Do it again, now that no helper can start and block them anew.
+    # Leaving a mesh also unblocks its addresses. Do it now even if it was done above, because a helper could start and
+    # block them anew until its unit was disabled.
     _leave_every_mesh()
     for directory in Path("/var/lib").glob("wesher-priv*"):
         with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key

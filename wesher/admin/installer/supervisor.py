@@ -122,16 +122,17 @@ def supervise() -> None:
             if not fault:
                 fault = _test(trial, baselines)
         else:
-            baselines = []
+            baselines = []  # the interrupted run's are lost, so `_restore` takes new ones
             fault = earlier_fault or "the upgrade was interrupted"
 
         if fault:
-            progress.report(Stage.BUSY, fault)
+            progress.report(Stage.BUSY, fault)  # the next run's `earlier_fault`, in case restoring is interrupted
             _restore(trial, baselines, fault)
             return
         _close_trial()
 
-    program = f"{trial.release}/bin/wesher"  # the previous release is about to be deleted
+    # Continue with the new release's program, because `upgrade finish` deletes the previous release.
+    program = f"{trial.release}/bin/wesher"
     os.execv(program, [program, "upgrade", "finish"])  # noqa: S606 - the release that the owner has confirmed
 
 
