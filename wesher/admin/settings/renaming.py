@@ -34,11 +34,14 @@ class Renaming:
     new_name: str
 
     def list_lost_access(self, rules: Sequence[AccessRule], clients: Collection[Client]) -> Iterator[Loss]:
-        """Yield each of this node's `rules` that would stop matching the renamed node, and the connections among
-        `clients` that depend on it. Such a rule is no loss if those for the new name allow as much."""
+        """Yield a loss for each of this node's `rules` that would stop matching the renamed node, followed by one for
+        each port at which that would cut off one of the `clients`.
+
+        A rule is skipped if the rules for the new name allow everything that it does.
+        """
         rules_for_new_name = [rule for rule in rules if matches_name(rule.names, self.new_name)]
-        connections = [client for client in clients if client.address == self.node.overlay_addr]
-        endangered = [client for client in connections if not is_allowed(client, rules_for_new_name)]
+        clients_from_node = [client for client in clients if client.address == self.node.overlay_addr]
+        blocked_clients = [client for client in clients_from_node if not is_allowed(client, rules_for_new_name)]
 
         for rule in rules:
             if not is_named(rule, self.node) or allows_all(rules, self.new_name, rule):
@@ -47,7 +50,7 @@ class Renaming:
             new_text = describe_value((rule._replace(pattern=self.new_name),))
             yield Loss(f"the rule {old_text} would no longer match; {self.new_name} needs allow+={new_text}")
 
-            cut_ports = {client.port for client in endangered if is_open_to(rule, client.local, client.port)}
+            cut_ports = {client.port for client in blocked_clients if is_open_to(rule, client.local, client.port)}
             for port in sorted(cut_ports):
                 yield Loss(f"that would cut off an open connection to port {port}", cuts_connection=True)
 

@@ -142,8 +142,8 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
                     _rerun_earlier_units(unit)
                     file.end_trial()
 
-        # A record means that a change of name or address has yet to retire an identity. That takes a running agent, so
-        # it is left to a guard process.
+        # If an IdentityRecord is left over, a change of name or address is unfinished: the mesh has yet to drop the
+        # identity that the node no longer uses. That takes a running agent, so leave it to a separate guard process.
         if not file.is_on_trial and IdentityRecord.load(file) is not None:
             start_guard(unit.removesuffix(".service"))
 

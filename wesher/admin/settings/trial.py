@@ -102,27 +102,30 @@ class Trial:
         return self._await_recovery(mtu)
 
     def _await_recovery(self, mtu: int) -> str:
-        """Return "" once two observations in a row show no regression, or else the last fault when time is up. Some
-        faults take longer to clear, and extend the wait."""
+        """Wait for the node to work as well as before. Return "" if it does, or the last fault when time is up.
+
+        It has to pass two checks in a row. The time limit is WAIT_S, and is raised for faults that are slow to clear.
+        """
         began = time.monotonic()
-        wait_s = WAIT_S
-        has_passed_once = False
+        time_limit_s = WAIT_S
+        has_passed_last_check = False
         while True:
             observation = observe(self.daemon, self.clients, self.before, mtu, self.guest_nets)
             fault = find_regression(self.before, observation)
             if not fault:
                 fault = find_lost_tunnels(self.daemon, self.witnesses)
-                if fault:  # a tunnel may have to try several paths
-                    wait_s = max(wait_s, REROUTING_WAIT_S)
-            if not fault and has_passed_once:
+                if fault:  # a lost tunnel gets more time, since it may have to try several paths
+                    time_limit_s = max(time_limit_s, REROUTING_WAIT_S)
+            if not fault and has_passed_last_check:
                 return ""
 
             # If all that is wrong is that other nodes still know this one at its old address, give them more time.
             new_faults = list_new_faults(self.before, observation)
-            if new_faults and NAMESAKE_FAULTS.issuperset(new_faults):
-                wait_s = NAMESAKE_WAIT_S
-            if fault and time.monotonic() > began + wait_s:
+            has_only_namesake_faults = bool(new_faults) and NAMESAKE_FAULTS.issuperset(new_faults)
+            if has_only_namesake_faults:
+                time_limit_s = NAMESAKE_WAIT_S
+            if fault and time.monotonic() > began + time_limit_s:
                 return fault
 
-            has_passed_once = not fault
-            time.sleep(SETTLE_S if has_passed_once else _RETRY_INTERVAL_S)
+            has_passed_last_check = not fault
+            time.sleep(SETTLE_S if has_passed_last_check else _RETRY_INTERVAL_S)

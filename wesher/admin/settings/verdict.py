@@ -115,22 +115,24 @@ def observe(
     routes = _find_routes(clients)
     try:
         status = daemon.get(NodeStatus)
-        carriers = _find_carriers(status, routes)  # for each client in the mesh, the peers that it may come through
+        # A client's carriers are the peers whose tunnels it may come through. Clients outside the mesh have no entry.
+        carriers = _find_carriers(status, routes)
         has_moved = before is not None and before.gossip_addr != status.node.gossip_addr
-        working = _find_working_tunnels(daemon, _choose_peers_to_test(status, carriers), mtu, has_moved=has_moved)
-    except UserError:
+        peers_to_test = _choose_peers_to_test(status, carriers)
+        working_peers = _find_working_tunnels(daemon, peers_to_test, mtu, has_moved=has_moved)
+    except UserError:  # the agent doesn't answer, so only the routes are known
         return Observation(routes=routes)
 
-    stranded = [client for client, peers in carriers.items() if _is_stranded(peers, working)]
-    advertised = [client for client in carriers if _is_advertised(status, client.local)]
+    clients_without_tunnel = [client for client, peers in carriers.items() if _is_stranded(peers, working_peers)]
+    clients_of_own_subnets = [client for client in carriers if _is_advertised(status, client.local)]
     carrier_names = {client: peers[0].name for client, peers in carriers.items() if peers}
     return Observation(
         routes=routes,
-        stranded=stranded,
-        advertised=advertised,
+        stranded=clients_without_tunnel,
+        advertised=clients_of_own_subnets,
         carriers=carrier_names,
-        has_tunnel=bool(working),
-        has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
+        has_tunnel=bool(working_peers),
+        has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working_peers.values()),
         problems=_list_problems(status, ignored_subnets={str(net) for net in guest_nets}),
         gossip_addr=status.node.gossip_addr,
     )
@@ -185,8 +187,10 @@ def _is_advertised(status: NodeStatus, address: Address) -> bool:
 
 
 def _list_problems(status: NodeStatus, ignored_subnets: Collection[str]) -> dict[Fault, str]:
-    """Return the cause of each of the node's problems, by its fault. Include the nodes that get no tunnel and the
-    subnets without a gateway, which the agent itself only reports after a while."""
+    """Return the cause of each of the node's problems, by its fault, except for problems about `ignored_subnets`.
+
+    Nodes that get no tunnel and subnets without a gateway count too, although the agent takes a while to report them.
+    """
     problems = {}
     for problem in status.problems:
         if str(problem.values.get("address")) not in ignored_subnets:
@@ -199,8 +203,8 @@ def _list_problems(status: NodeStatus, ignored_subnets: Collection[str]) -> dict
     for accepted in status.subnets:
         if str(accepted.subnet) in ignored_subnets or accepted.gateway is not None:
             continue
-        is_advertised_here = any(accepted.subnet.overlaps(route.subnet) for route in status.routes)
-        if not is_advertised_here:
+        is_own_subnet = any(accepted.subnet.overlaps(route.subnet) for route in status.routes)
+        if not is_own_subnet:  # this node needs no gateway to a subnet that it advertises itself
             absence = accepted.explain_absence()
             problems.setdefault(absence.fault, absence.cause)
     return problems
