@@ -111,9 +111,9 @@ class AddressAdvertiser:
         self._gossip = gossip
         self._known_nodes = known_nodes
 
-        self._replacement: Address | None = None  # the better address that the last check has found
-        self._confirmations = 0  # how many checks in a row have had that result
-        self._confirmations_needed_if_reached = rng.randint(MIN_CONFIRMATIONS, MAX_CONFIRMATIONS)
+        self._replacement: Address | None = None  # the better address that the last check has found, if any
+        self._same_result_count = 0  # how many checks in a row have had that result, even if it is None
+        self._checks_needed_if_reached = rng.randint(MIN_CONFIRMATIONS, MAX_CONFIRMATIONS)
 
         # For `_discover_on_link`.
         self._backoff = Backoff(rng, MAX_DELAY_AFTER_LEAVE_S)
@@ -142,8 +142,7 @@ class AddressAdvertiser:
     def _switch_address_if_due(self) -> None:
         """Look for a better address, update `problem`, and switch once several checks in a row have found the same one.
 
-        One check isn't enough, since the old address may come back. While members still reach the old one, the number
-        of checks is random, or every node on a renumbered network would move in the same second.
+        One check isn't enough, since the current address may come back.
         """
         current = describe_address(self._node.identity)
         is_on_host = is_of_this_host(current.ip)
@@ -152,18 +151,24 @@ class AddressAdvertiser:
         if self._should_compare_addresses(current.ip, is_on_host=is_on_host, is_reached=is_reached):
             replacement = self._find_replacement(current)
 
-        is_lost = self._should_have_address and not is_on_host and replacement is None
-        self.problem = Fault.ADDRESS_LOST.encode(current.ip) if is_lost else ""
+        if self._should_have_address and not is_on_host and replacement is None:
+            self.problem = Fault.ADDRESS_LOST.encode(current.ip)
+        else:
+            self.problem = ""
 
         if replacement == self._replacement:
-            self._confirmations += 1
+            self._same_result_count += 1
         else:
-            self._confirmations = 1
+            self._same_result_count = 1
         self._replacement = replacement
+        if replacement is None:
+            return
 
-        needed_confirmations = self._confirmations_needed_if_reached if is_reached else MIN_CONFIRMATIONS
-        if replacement is not None and self._confirmations >= needed_confirmations:
-            self._confirmations = 0
+        # While members still reach the current address, wait for a random number of checks. Otherwise, every node on a
+        # renumbered network would move in the same second.
+        checks_needed = self._checks_needed_if_reached if is_reached else MIN_CONFIRMATIONS
+        if self._same_result_count >= checks_needed:
+            self._same_result_count = 0
             self._switch_to(replacement, is_on_host=is_on_host)
 
     def _should_compare_addresses(self, advertised: Address, *, is_on_host: bool, is_reached: bool) -> bool:
@@ -177,7 +182,7 @@ class AddressAdvertiser:
             return False  # a reachable IPv4 address is kept
         if not is_on_host or self._replacement is not None:
             return True
-        return self._confirmations % 3 == 0  # while nothing changes, only every third check compares all addresses
+        return self._same_result_count % 3 == 0  # while nothing changes, only every third check compares all addresses
 
     def _find_replacement(self, current: CurrentAddress) -> Address | None:
         members = self._node.get_live_others()

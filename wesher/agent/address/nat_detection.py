@@ -78,10 +78,10 @@ class NatDetector:
 
     def __post_init__(self) -> None:
         self._findings = Findings()
-        self._asked: set[Address] = set()  # the addresses of live members that have already been asked
+        self._asked_member_ips: set[Address] = set()  # the addresses of live members that have already been asked
         self._urgent_ip: Address | None = None  # an address to ask first
         self._asked_at = -inf
-        self._has_asked_unsigned = False  # the last query went out while this node had no certificate
+        self._has_asked_without_certificate = False  # the last query went out while this node had no certificate
         self._is_wanted = False  # whether `ask_soon` has requested a query
         self._changed = asyncio.Event()
 
@@ -96,8 +96,9 @@ class NatDetector:
     async def ask_before_join(self) -> None:
         """Detect NAT by asking the contacts and some remembered members, unless there is no need.
 
-        Go members can't answer, but refer to the members that they know. If no other answer comes, ask those before
-        joining, because Go nodes may refuse a later change of address for a minute.
+        A Go member can't answer the request, and sends its member list instead. If no member has answered, ask the
+        members in those lists (the referrals). That can't wait until after the join, because Go nodes may then refuse
+        a change of address for a minute.
         """
         if self._config.is_address_fixed or self._can_join_without_asking:
             return
@@ -109,11 +110,15 @@ class NatDetector:
             return
         referrals = await self._ask_and_advertise(addresses[:MAX_ASKED])
 
-        has_answer = self._findings.witness is not None
-        if referrals and not has_answer:
-            self._rng.shuffle(referrals)
+        if referrals and not self._has_answer:
+            self._rng.shuffle(referrals)  # for a random order among those that are equally far
             farthest_first = sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)
             await self._ask_and_advertise(farthest_first[:MAX_ASKED])
+
+    @property
+    def _has_answer(self) -> bool:
+        """Whether this node has a member's answer to go by. The findings call that member the witness."""
+        return self._findings.witness is not None
 
     @property
     def _can_join_without_asking(self) -> bool:
@@ -122,10 +127,10 @@ class NatDetector:
         A node that has just been approved asks again, because a cloud server learns its own public address only from a
         member's request, and should advertise it by the time this node joins.
         """
-        is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
+        is_newly_approved = self._has_asked_without_certificate and bool(self._local_node.ownership.chain)
         if is_newly_approved:
             return False
-        return self._findings.witness is not None or self._node.identity.is_hidden  # a hidden address always works
+        return self._has_answer or self._node.identity.is_hidden  # a hidden address always works
 
     def _list_remembered_addresses(self) -> list[Address]:
         """Return the addresses of the remembered public nodes, starting with the nodes that were last seen alive."""
@@ -154,11 +159,11 @@ class NatDetector:
     def on_member_changed(self, member: Member) -> None:
         """Schedule a query if the member is farther away than any that has answered, or forget it if it is gone."""
         if not member.is_live:
-            self._asked.difference_update(endpoint.ip for endpoint in list_endpoints(member))
+            self._asked_member_ips.difference_update(endpoint.ip for endpoint in list_endpoints(member))
 
         for ip in self._list_askable_addresses(member):
             if self._outranks_witness(ip):
-                if ip not in self._asked:
+                if ip not in self._asked_member_ips:
                     self._urgent_ip = ip
                 self.ask_soon()
 
@@ -209,18 +214,17 @@ class NatDetector:
         return chosen
 
     async def _rank_candidates(self) -> list[Address]:
-        """Return all addresses that could be asked, best first, and remove outdated ones from `_asked`.
-
-        Addresses of equal rank are in random order, so that this node doesn't keep asking a member that lies. One
-        public contact from --join is included: if somebody has lied to that contact about its own address, our request
-        tells it the right one.
-        """
+        """Return all addresses that could be asked, best first: those of the live members, and one public contact."""
         candidates = []
         for member in self._node.get_live_others():
             candidates += self._list_askable_addresses(member)
-        self._asked.intersection_update(candidates)
+        self._asked_member_ips.intersection_update(candidates)  # forget the addresses that can no longer be asked
+
+        # The sort below keeps this random order within a rank, so this node doesn't keep asking a member that lies.
         self._rng.shuffle(candidates)
 
+        # Put one public contact from --join first within its rank. A liar may have given that contact a wrong idea of
+        # its own address, and our request corrects that, because it names the address that we have dialled.
         contacts = self._drop_revoked(await self._resolve_contacts())
         public_contacts = [
             ip for ip in contacts if not is_private(ip) and not is_of_this_host(ip) and self._has_route(ip)
@@ -232,43 +236,44 @@ class NatDetector:
     async def _resolve_contacts(self) -> list[Address]:
         return [contact.ip for contact in await resolve_contacts(self._config, self._gossip.dialler)]
 
-    async def _ask_and_advertise(self, members: Sequence[Address]) -> list[Address]:
-        """Ask `members` how they reach this node, and advertise accordingly.
+    async def _ask_and_advertise(self, addresses: Sequence[Address]) -> list[Address]:
+        """Ask the nodes at `addresses` how they reach this node, advertise accordingly, and return their referrals.
 
-        Go members reply with their member list instead. Return the referrals: the addresses of those members in such
-        lists that can be asked in turn.
+        A Go node replies with its member list instead of an answer. The referrals are the addresses in those lists
+        that can be asked next.
         """
         self._asked_at = monotonic()
-        if not members:
+        if not addresses:
             return []
 
-        # Only a live member's address counts as asked. A mere contact may not be up yet, and must be asked again.
-        self._asked.update(ip for ip in members if self._is_advertised_by_member(ip))
-        self._has_asked_unsigned = not self._local_node.ownership.chain
+        # Remember only the addresses of live members. Any other node may not be up yet, and must be asked again.
+        self._asked_member_ips.update(ip for ip in addresses if self._is_advertised_by_member(ip))
+        has_certificate = bool(self._local_node.ownership.chain)
+        self._has_asked_without_certificate = not has_certificate
 
-        answers, referrals = await self._collect_answers(members)
+        answers, referrals = await self._collect_answers(addresses)
 
         identity = self._node.identity
         facts = self._gather_facts()
         self._apply(judge_answers(identity, self._findings, answers, facts))
-        self._apply(judge_neighbours(identity, self._findings, members, facts))
+        self._apply(judge_neighbours(identity, self._findings, addresses, facts))
         return referrals
 
-    async def _collect_answers(self, members: Sequence[Address]) -> tuple[list[AddressAnswer], list[Address]]:
-        """Send an address request to all `members` at once, and return their conclusive answers and their referrals.
+    async def _collect_answers(self, addresses: Sequence[Address]) -> tuple[list[AddressAnswer], list[Address]]:
+        """Send an address request to all `addresses` at once, and return the conclusive answers and the referrals.
 
         Stop waiting as soon as an answer has arrived that the remaining ones can't overrule.
         """
         identity = self._node.identity
-        farthest = max(self._measure_distance(ip) for ip in members)
+        farthest = max(self._measure_distance(ip) for ip in addresses)
         tasks = []
-        for ip in members:
+        for ip in addresses:
             query = self._gossip.query_view(Endpoint(ip, self._config.cluster_port), AddressRequest(ip, identity.name))
             tasks.append(asyncio.ensure_future(query))
 
         answers: list[AddressAnswer] = []
         referrals: list[Address] = []
-        pending = set(members)
+        pending = set(addresses)
         try:
             for finished in asyncio.as_completed(tasks):  # wire/view_query.py has the timeouts
                 view = await finished

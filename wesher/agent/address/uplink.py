@@ -46,8 +46,8 @@ class UplinkMonitor:
         self._on_connected = on_connected
 
         self._sources = find_default_route_sources()  # as of the last check that found a default route
-        self._has_hint = False  # a hint has yet to be reported
-        self._was_away = False
+        self._is_report_due = False  # a hint has yet to be reported
+        self._was_away = False  # since the last report, the host has lost an address, or been offline or asleep
         self._reported_at = -inf  # monotonic
 
         # These are in uptime.
@@ -74,7 +74,7 @@ class UplinkMonitor:
         is_failing = self._node.health_score > 0 and monotonic() >= heard_at + MIN_SILENCE_S
         is_silent_since_report = heard_at < self._reported_at
         if is_failing or is_silent_since_report:
-            self._has_hint = True
+            self._is_report_due = True
 
         self._host_changed_at = uptime()
         self._check()
@@ -86,20 +86,20 @@ class UplinkMonitor:
         A default route tends to follow a new address, so the checks are frequent after a change. That only lasts a
         while, because some hosts never have a default route.
         """
-        is_pending = self._has_hint and bool(self._sources)
+        is_pending = self._is_report_due and bool(self._sources)
         is_settling = uptime() < self._host_changed_at + CALM_CHECK_INTERVAL_S
         return not (is_pending or is_settling or self._node.health_score > 0)
 
     def _check(self) -> None:
-        """Look for a hint that the host has reconnected or moved, by comparing the default routes with the last ones.
+        """Report to `on_connected` if the host seems to have reconnected or moved.
 
-        While there is no default route, the hint is only noted, for a later check to report.
+        To tell, compare the source addresses of its default routes with those at the last check that found any.
         """
         now = uptime()
         sources = find_default_route_sources()
         self._checked_at = now
-        if not sources:
-            self._has_hint = True
+        if not sources:  # the host is offline, so leave the report to the check that finds a default route again
+            self._is_report_due = True
             return
 
         has_lost_address = any(source not in sources and not is_of_this_host(source) for source in self._sources)
@@ -107,11 +107,11 @@ class UplinkMonitor:
         if has_lost_address or was_offline_or_asleep:
             self._was_away = True
         if self._was_away or sources != self._sources:
-            self._has_hint = True
+            self._is_report_due = True
         self._online_at = now
         self._sources = sources
 
-        if self._has_hint:
+        if self._is_report_due:
             self._report_unless_rate_limited(now)
 
     def _report_unless_rate_limited(self, now: float) -> None:
@@ -126,5 +126,5 @@ class UplinkMonitor:
         self._reported_at = monotonic()
         self._rested_at = rested_at
         self._on_connected(was_away=self._was_away)
-        self._has_hint = False
+        self._is_report_due = False
         self._was_away = False
