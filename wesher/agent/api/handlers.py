@@ -210,14 +210,15 @@ class ControlApi:
         }
 
     async def query_tunnel_ends(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Ask `name` and `other` (by default this node) how they reach each other, for `wesher why`.
+        """Ask both ends of a tunnel how they reach each other, for `wesher why`. The answer lists the near end first.
 
-        It is a POST only because it takes arguments. Raise CommandRefused if the names aren't strings, or if the
-        optional `destination` isn't an IP address.
+        The argument `name` is the far end, and `other` is the near end, by default this node. Raise CommandRefused if
+        they aren't strings, or if the optional `destination` isn't an IP address. This request changes nothing, and is
+        a POST because it takes arguments.
         """
-        name = arguments.get("name")
-        other = arguments.get("other", self._node.identity.name)
-        if not isinstance(name, str) or not isinstance(other, str):
+        far_name = arguments.get("name")
+        near_name = arguments.get("other", self._node.identity.name)
+        if not isinstance(far_name, str) or not isinstance(near_name, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
 
         destination = None
@@ -226,7 +227,7 @@ class ControlApi:
                 destination = ip_address(str(arguments["destination"]))
             except ValueError:
                 raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
-        return await self._topology.query_ends(other, name, destination)
+        return await self._topology.query_ends(near_name, far_name, destination)
 
     async def query_rules(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Ask the members `names` for their access rules. Raise CommandRefused if they are too many for one round, or

@@ -119,20 +119,24 @@ class ControlServer:
 
         self._open_connections += 1
         try:
-            has_room = self._open_connections <= MAX_CONNECTIONS
-            if not has_room:
-                has_room = self._abort_longest_waiting()
-            if has_room:
-                self._allow_eviction(writer)
-                async with asyncio.timeout(_REQUEST_TIMEOUT_S) as deadline:
-                    await self._handle_request(reader, writer, deadline)
+            if self._open_connections > MAX_CONNECTIONS:
+                has_made_room = self._abort_longest_waiting()
+                if not has_made_room:
+                    return
+            self._allow_eviction(writer)  # while the client has yet to send its request
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S) as deadline:
+                await self._handle_request(reader, writer, deadline)
         except (OSError, TimeoutError, h11.RemoteProtocolError):
             pass  # the client's fault, and it gets no answer
         finally:
-            self._allow_eviction(writer)  # closing waits for the client to read
-            await _close(writer)
-            self._prevent_eviction(writer)
+            await self._close_connection(writer)
             self._open_connections -= 1
+
+    async def _close_connection(self, writer: asyncio.StreamWriter) -> None:
+        """Close the connection. That waits for the client to read, so the connection may be evicted meanwhile."""
+        self._allow_eviction(writer)
+        await _close(writer)
+        self._prevent_eviction(writer)  # it is closed, so there is nothing left to evict
 
     def _allow_eviction(self, writer: asyncio.StreamWriter) -> None:
         """Mark the connection as waiting for its client, so that it may be aborted to make room for another."""

@@ -503,22 +503,28 @@ def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, 
     punching: why the tunnel would be relayed, and the seconds until the next attempt. Otherwise it is None.
     """
     if tunnel["relay"] is not None:
-        reason, retry_s = traversal or (RelayReason.BLOCKED, None)
-        return {"path": "relayed", "path_reason": reason.value, "direct_retry_s": retry_s}
+        if traversal is None:  # one end can be dialled, so WireGuard's packets must be blocked
+            return _make_path_fields("relayed", RelayReason.BLOCKED.value)
+        reason, retry_s = traversal
+        return _make_path_fields("relayed", reason.value, retry_s)
     if tunnel["endpoint"] is None:
-        return {"path": None, "path_reason": None, "direct_retry_s": None}
+        return _make_path_fields(path=None, reason=None)
     if traversal is None:
-        return {"path": "direct", "path_reason": "reachable", "direct_retry_s": None}
+        return _make_path_fields("direct", "reachable")
 
-    # Between hidden nodes, the endpoint may be only a guess, so it takes a handshake to make the path direct.
+    # Both ends are hidden, so the endpoint may be just a guess. The path is unknown until there is a handshake.
     if tunnel["last_handshake_s"] is None:
-        return {"path": None, "path_reason": None, "direct_retry_s": None}
+        return _make_path_fields(path=None, reason=None)
     reason, _ = traversal
-    if reason is RelayReason.TRYING:  # nothing may have come from this endpoint yet
-        return {"path": None, "path_reason": RelayReason.TRYING.value, "direct_retry_s": None}
+    if reason is RelayReason.TRYING:  # the handshake may be older than the endpoint that is being tried
+        return _make_path_fields(path=None, reason=RelayReason.TRYING.value)
     if is_private(ip_address(tunnel["endpoint"])):
-        return {"path": "direct", "path_reason": "reachable", "direct_retry_s": None}
-    return {"path": "direct", "path_reason": "punched", "direct_retry_s": None}
+        return _make_path_fields("direct", "reachable")
+    return _make_path_fields("direct", "punched")
+
+
+def _make_path_fields(path: str | None, reason: str | None, direct_retry_s: float | None = None) -> dict[str, Any]:
+    return {"path": path, "path_reason": reason, "direct_retry_s": direct_retry_s}
 
 
 def _encode_base64(data: bytes) -> str:
