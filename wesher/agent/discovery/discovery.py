@@ -93,17 +93,18 @@ class MemberDiscovery:
     def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
         """Return the encoded faults for contacts that don't answer, don't accept this node, or are this node itself.
 
-        If `is_refusal_explained`, another fault already says why this node isn't accepted, so it isn't repeated.
+        `is_refusal_explained` means that the caller already reports why the contacts don't accept this node. The fault
+        NOT_ACCEPTED would add nothing to that, and is left out.
         """
-        joining = self._cluster_join
+        cluster_join = self._cluster_join
         problems = []
-        is_redundant = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
-        if joining.unanswered_contacts and self._expects_answers() and not is_redundant:
-            problems.append(joining.contact_fault.encode(encode_names(joining.unanswered_contacts)))
+        is_redundant = is_refusal_explained and cluster_join.contact_fault is Fault.NOT_ACCEPTED
+        if cluster_join.unanswered_contacts and self._expects_answers() and not is_redundant:
+            problems.append(cluster_join.contact_fault.encode(encode_names(cluster_join.unanswered_contacts)))
 
         if self._has_join_contacts:
-            if joining.self_contacts:
-                problems.append(Fault.JOINS_ITSELF.encode(encode_names(joining.self_contacts)))
+            if cluster_join.self_contacts:
+                problems.append(Fault.JOINS_ITSELF.encode(encode_names(cluster_join.self_contacts)))
             problems += self._describe_missing_contacts()
         return problems
 
@@ -148,8 +149,10 @@ class MemberDiscovery:
         """Wake the search for missing members after any membership change, and retry the contacts if one has gone."""
         if isinstance(event, MemberJoined | MemberUpdated | MemberGone | MemberEvicted | MemberForgotten):
             self._reconnector.on_members_changed()
-        if isinstance(event, MemberGone) and not self._cluster_join.resolved.isdisjoint(list_endpoints(event.member)):
-            self._cluster_join.retry_now()  # a contact resolved to this member, and its DNS name may have moved on
+        if isinstance(event, MemberGone):
+            was_contact = not self._cluster_join.contact_endpoints.isdisjoint(list_endpoints(event.member))
+            if was_contact:
+                self._cluster_join.retry_now()  # the contact's DNS name may lead to another node by now
 
     def retry_now(self) -> None:
         """Try all contacts and missing members now, and reset their backoff."""

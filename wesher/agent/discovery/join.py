@@ -85,10 +85,13 @@ class ClusterJoin:
         self._retry_requested = asyncio.Event()
 
         self.contact_fault = Fault.NO_ANSWER if local_node.ownership.needs_approval else Fault.ACCEPTED
-        """Why the last attempt left this node alone, or ACCEPTED for no fault. A node that lacks approval starts with
-        NO_ANSWER, because it would otherwise seem to have asked a contact for approval already."""
-        self.resolved: set[Endpoint] = set()  # the contacts' endpoints at the last attempt, except this node's
-        self._members_at: dict[Endpoint, str] = {}  # the names of the live members at those endpoints
+        """Why the last attempt left this node alone. Before `join` has begun, it is usually ACCEPTED, meaning no fault.
+
+        A node that lacks approval starts with NO_ANSWER instead. Without a fault, it would look as if a contact had
+        already received its request for approval."""
+
+        self.contact_endpoints: set[Endpoint] = set()  # as of the last attempt, and without this node's own
+        self._skipped_members: dict[Endpoint, str] = {}  # the live members there that it didn't dial, by endpoint
         self._self_contacts: dict[Contact, Endpoint] = {}  # the contacts that resolve only to this node
         self._missing: dict[Contact, Sequence[Endpoint]] = {}  # the contacts that didn't answer or didn't resolve
 
@@ -137,7 +140,7 @@ class ClusterJoin:
         self.contact_fault = Fault.NO_ANSWER
         while True:
             ownership = self._local_node.ownership
-            was_unapproved = ownership.needs_approval  # read first, since the attempt may bring the certificate
+            needed_approval = ownership.needs_approval  # read first, since the attempt may bring the certificate
             answers, unresolved = await self._try_contacts()
             if not answers and not unresolved:
                 break  # every contact is this node
@@ -149,13 +152,16 @@ class ClusterJoin:
 
             delay_s = self._backoff.take_next_delay()
             is_turned_away = self.contact_fault is Fault.NOT_ACCEPTED
-            if is_turned_away and was_unapproved and not ownership.is_revoked:
+            is_awaiting_approval = is_turned_away and needed_approval and not ownership.is_revoked
+            if is_awaiting_approval:
                 delay_s = min(delay_s, KNOCK_INTERVAL_S)  # an owner may approve this node at any moment
 
             if member_endpoints:
                 log.debug("no contact has answered yet, retrying in %.1fs", delay_s)
-            elif is_turned_away and (was_unapproved or ownership.is_refused):
-                log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)  # keys/statements.py logs why
+            elif is_turned_away and (needed_approval or ownership.is_refused):
+                # This node was unapproved before the attempt, or is unapproved or revoked now. keys/statements.py
+                # logs that, so no error is needed here.
+                log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)
             else:
                 reasons = _describe_failures(answers, unresolved)
                 log.error("could not join cluster, retrying in %.1fs: %s", delay_s, reasons)
@@ -208,7 +214,7 @@ class ClusterJoin:
         """Return the name of the live member at each of `endpoints` that has one."""
         # Usually they are the same members as last time, which saves a search through all of them.
         previous_members = []
-        for name in self._members_at.values():
+        for name in self._skipped_members.values():
             member = self._node.get_member(name)
             if member is not None:
                 previous_members.append(member)
@@ -236,17 +242,17 @@ class ClusterJoin:
         resolved, unresolved = await self._resolve_contacts()
 
         endpoints = self._list_other_endpoints(resolved)
-        self.resolved = set(endpoints)
-        self._members_at = self._find_members_at(endpoints) if skip_members else {}
-        dialled = [endpoint for endpoint in endpoints if endpoint not in self._members_at]
+        self.contact_endpoints = set(endpoints)
+        self._skipped_members = self._find_members_at(endpoints) if skip_members else {}
+        dialled = [endpoint for endpoint in endpoints if endpoint not in self._skipped_members]
 
         if self._local_node.ownership.needs_approval and not self._has_joined:
-            answers = await self._knock(dialled)
+            answers = await self._join_while_unapproved(dialled)
         else:
             joins = [self._local_node.join(endpoint) for endpoint in dialled]
             answers = dict(zip(dialled, await asyncio.gather(*joins), strict=True))
 
-        self._record_outcomes(resolved, unresolved, answers)
+        self._record_outcomes(resolved, unresolved, self.contact_endpoints, answers)
         return answers, [f"{contact.host}: {reason}" for contact, reason in unresolved.items()]
 
     async def _resolve_contacts(self) -> tuple[dict[Contact, list[Endpoint]], dict[Contact, str]]:
@@ -273,49 +279,49 @@ class ClusterJoin:
         self,
         resolved: Mapping[Contact, Sequence[Endpoint]],
         unresolved: Iterable[Contact],
+        endpoints_of_others: Collection[Endpoint],
         answers: Mapping[Endpoint, PushPullFinished],
     ) -> None:
         """Record which contacts of an attempt have turned out to be this node, and which are missing.
 
         A contact is missing if its name didn't resolve, or if all its endpoints were tried and have failed.
-        `self.resolved` must already hold this attempt's endpoints, except those of this node.
+        `endpoints_of_others` are all endpoints in `resolved` that aren't this node's.
         """
         for contact, endpoints in resolved.items():
             self._self_contacts.pop(contact, None)
             self._missing.pop(contact, None)
-            leads_to_other_node = any(endpoint in self.resolved for endpoint in endpoints)
+            leads_to_other_node = any(endpoint in endpoints_of_others for endpoint in endpoints)
             if not leads_to_other_node:
                 self._self_contacts[contact] = endpoints[0]
             elif all(endpoint in answers and answers[endpoint].failure for endpoint in endpoints):
                 self._missing[contact] = endpoints
 
         for contact in unresolved:
-            self._missing[contact] = ()
+            self._missing[contact] = ()  # it has no endpoints
 
-    async def _knock(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
-        """Try to join at all `endpoints` at once while this node awaits approval, and return the result for each.
+    async def _join_while_unapproved(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
+        """Try to join at all `endpoints` at once, and return the result for each one that has finished.
 
-        Once one contact has answered, the silent ones must not hold anything up. So `contact_fault` is set right away,
-        and from then on a call of `retry_now`, as happens after an approval, ends the attempt early. The endpoints that
-        are still being tried at that point are left out of the result.
+        Normally this waits for all of them. But once any contact has answered, it also returns when `retry_now` is
+        called, as happens after an approval. That way, silent contacts don't delay the next attempt.
         """
         joins = {endpoint: asyncio.create_task(self._local_node.join(endpoint)) for endpoint in endpoints}
         retry_request = asyncio.create_task(self._retry_requested.wait())
         results: dict[Endpoint, PushPullFinished] = {}
-        may_end_early = False
+        has_answer = False
         try:
             while len(results) < len(joins):
-                if may_end_early and retry_request.done():
+                if has_answer and retry_request.done():
                     break
                 awaited: list[asyncio.Task[Any]] = [task for endpoint, task in joins.items() if endpoint not in results]
-                if may_end_early:
+                if has_answer:
                     awaited.append(retry_request)
                 await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
 
                 results = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
-                if _find_contact_fault(results.values()) is Fault.NOT_ACCEPTED:  # a contact has answered
-                    self.contact_fault = Fault.NOT_ACCEPTED
-                    may_end_early = True
+                if _has_any_answered(results.values()):
+                    has_answer = True
+                    self.contact_fault = Fault.NOT_ACCEPTED  # set now, without waiting for the silent contacts
         finally:
             for task in (*joins.values(), retry_request):
                 task.cancel()
@@ -354,7 +360,7 @@ def list_endpoints(member: Member) -> list[Endpoint]:
 
 
 async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
-    """Return the endpoints of `host`, outside the mesh on `interface` if it has any there.
+    """Return the endpoints of `host`, preferring its addresses outside the mesh. `interface` is the mesh's interface.
 
     Raise OSError if it doesn't resolve, or UnicodeError if it is not a valid host name.
     """
@@ -363,7 +369,8 @@ async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
         from wesher.common.dns.contacts import ask_name_servers  # noqa: PLC0415 - see process.py
         from wesher.common.dns.files import find_own_line  # noqa: PLC0415
 
-        # If the helper has written this name to the hosts file, the resolver would return the overlay address.
+        # If the helper has written this name to the hosts file, the resolver would return the overlay address. So
+        # ask the name servers directly, and fall back on the resolver if they know no other address.
         overlay_addr = find_own_line(host, interface)
         if overlay_addr is not None:
             addresses = await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=overlay_addr))
@@ -385,9 +392,14 @@ def is_host_name(host: str) -> bool:
     return True
 
 
+def _has_any_answered(results: Iterable[PushPullFinished]) -> bool:
+    """Return whether any contact has answered, even if it has turned this node away."""
+    return any(not result.failure or isinstance(result.failure, TurnedAway) for result in results)
+
+
 def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:
     """Return why this node is still alone, judging by the most promising answer."""
-    if any(not answer.failure or isinstance(answer.failure, TurnedAway) for answer in answers):
+    if _has_any_answered(answers):
         return Fault.NOT_ACCEPTED
     if any(answer.has_other_key for answer in answers):
         return Fault.OTHER_KEY

@@ -25,17 +25,20 @@ class MemberAddresses:
         self._accepted = list(accepted)
 
     def list(self, advertised: Address, metadata: bytes | None, proven: Address | None) -> list[Address]:
-        """Return a member's addresses, best first. `proven` is where it last answered this node."""
+        """Return a member's underlay addresses that this host can use, best first.
+
+        `advertised` is its gossip address, and `proven` is where it last answered this node, if it ever has.
+        """
         meta = decode_or_none(metadata)
-        overlay = None if meta is None else meta.overlay_addr
+        overlay_addr = None if meta is None else meta.overlay_addr
+        is_hidden = advertised == overlay_addr  # a hidden member advertises its overlay address
 
         candidates = [advertised]
         if meta is not None:
             if meta.local_addr is not None and self._may_be_near(meta.local_addr):
                 candidates.insert(0, meta.local_addr)
-            # Ignore a hidden member's alternate address. An honest one has none, and a hostile one could name one to
-            # learn where this node's packets come from.
-            is_hidden = advertised == overlay
+            # Add the alternate address, unless the member is hidden. An honest hidden member has none, and a hostile
+            # one could name one to learn where this node's packets come from.
             if meta.alternate_addr is not None and not is_hidden:
                 candidates.append(meta.alternate_addr)
         if proven is not None:
@@ -43,7 +46,7 @@ class MemberAddresses:
 
         addresses = []
         for ip in dict.fromkeys(candidates):
-            if ip == overlay or not self._has_route(ip):
+            if ip == overlay_addr or not self._has_route(ip):
                 continue
             if ip == advertised or self._is_usable(ip):
                 addresses.append(ip)

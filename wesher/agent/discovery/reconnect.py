@@ -7,7 +7,7 @@ because a member that was wrongly declared failed refutes that by gossip.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import Final
 
@@ -48,26 +48,26 @@ class Reconnector:
         self._seconds_since_2020 = seconds_since_2020
         self._list_addresses = list_addresses
 
-        self._attempts: dict[Endpoint, asyncio.Task[None]] = {}
-        self._changed = asyncio.Event()
-        self._changed_names = node.watch_members()
-        self._live = node.make_subset(lambda member: member.is_live)
+        self._attempts: dict[Endpoint, asyncio.Task[None]] = {}  # the joins that are running
+        self._wake_up = asyncio.Event()  # set to have `run` check again
+        self._changed_names = node.watch_members()  # `node` adds the name of each member that changes to this set
+        self._live_members = node.make_subset(lambda member: member.is_live)
 
     def on_members_changed(self) -> None:
-        self._changed.set()
+        self._wake_up.set()
 
     def retry_now(self) -> None:
         """Try all missing members now, and reset their backoff. Running attempts start again, because the kernel may
         be waiting for seconds to repeat a SYN that was lost while the network was down."""
         self._cancel_attempts()
         self._schedule.retry_now(monotonic())
-        self._changed.set()
+        self._wake_up.set()
 
     async def run(self) -> None:
         """Keep `known_nodes` in step with gossip, and try the missing members when they are due. Never return."""
         try:
             while True:
-                self._changed.clear()
+                self._wake_up.clear()
                 self._update_known_nodes()
                 self._start_due_attempts()
                 await self._wait_until_due()
@@ -97,33 +97,38 @@ class Reconnector:
     def _find_targets(self) -> dict[Endpoint, float]:
         """Return the endpoints of the missing nodes, each with its longest delay between attempts in seconds.
 
-        Endpoints that now belong to a live member or to this node are skipped. So are revoked nodes, unless one of them
-        may have been approved again under a new key. If this node itself is revoked, the result is empty.
+        Endpoints that now belong to a live member or to this node are skipped. If this node is revoked, the result is
+        empty.
         """
         if self._local_node.ownership.is_revoked:
             return {}
 
-        live_members = self._live.get()
-        missing_nodes = self._known_nodes.list_except(live_members)
-        has_revoked = any(node.last_state is LastState.REVOKED for node in missing_nodes)
-        if has_revoked and not self._may_need_revoked_nodes():
-            missing_nodes = [node for node in missing_nodes if node.last_state is not LastState.REVOKED]
-
+        live_members = self._live_members.get()
         targets: dict[Endpoint, float] = {}
-        for node in missing_nodes:
+        for node in self._list_nodes_to_seek(live_members):
             for ip in self._list_addresses(node):
                 to = make_endpoint(ip.packed, self._node.identity.port)
                 targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
         if not targets:
             return {}
 
-        # Drop the live members' endpoints. To save time, first compare the last four bytes of the addresses, which are
-        # the same whether an IPv4 address is stored in 4 bytes or in 16.
+        # Drop the live members' endpoints. Building every member's `endpoint` would be slow, so first rule out most
+        # members by the last four bytes of their raw address. Those are the same in IPv4's 4-byte and 16-byte forms.
         target_suffixes = {to.ip.packed[-4:] for to in targets}
         for member in live_members.values():
-            if member.addr[-4:] in target_suffixes:
+            may_be_target = member.addr[-4:] in target_suffixes
+            if may_be_target:
                 targets.pop(member.endpoint, None)
         return targets
+
+    def _list_nodes_to_seek(self, live_names: Collection[str]) -> Sequence[SavedNode]:
+        """Return the known nodes that aren't live. Revoked ones are left out, unless this node may need them."""
+        missing_nodes = self._known_nodes.list_except(live_names)
+        unrevoked_nodes = [node for node in missing_nodes if node.last_state is not LastState.REVOKED]
+        has_revoked = len(unrevoked_nodes) < len(missing_nodes)
+        if has_revoked and self._may_need_revoked_nodes():
+            return missing_nodes
+        return unrevoked_nodes
 
     def _may_need_revoked_nodes(self) -> bool:
         """Return whether a revoked node's address may be the only way back into the mesh. That is so if no public
@@ -149,7 +154,7 @@ class Reconnector:
     async def _attempt_join(self, to: Endpoint) -> None:
         await self._local_node.join(to)
         del self._attempts[to]
-        self._changed.set()
+        self._wake_up.set()
 
     async def _wait_until_due(self) -> None:
         """Wait until a node is due or something changes. At the concurrency limit, wait for an attempt to finish."""
@@ -158,4 +163,4 @@ class Reconnector:
             due = self._schedule.get_next_due_time(self._attempts)
             if due != inf:
                 timeout_s = max(0.0, due - monotonic())
-        await wait_for_event(self._changed, timeout_s)
+        await wait_for_event(self._wake_up, timeout_s)
