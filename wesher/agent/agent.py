@@ -197,7 +197,8 @@ class Agent:
     async def _run_until_stopped(self, *coroutines: _Task, until: _Task | None = None) -> None:
         """Run `coroutines` until a stop is requested, one of them raises, or `until` returns.
 
-        If the helper exits first, save the state and raise HelperGone.
+        A coroutine may return early, and the others then go on. If the helper exits, save the state and raise
+        HelperGone.
         """
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         stop_conditions: list[asyncio.Task[Any]] = [asyncio.create_task(self._signals.stop_requested.wait())]
@@ -212,7 +213,7 @@ class Agent:
                     await self.core.local_node.save()  # the next helper keeps the tunnels of the saved members
                     raise HelperGone(self._helper.gone.result())
                 for task in done:
-                    task.result()  # raises the task's error; a task with nothing to do simply returns
+                    task.result()  # raises the task's exception, if it has one
         finally:
             for task in (*tasks, *stop_conditions):
                 task.cancel()
@@ -367,9 +368,8 @@ class Agent:
             *self.subnets.report.problems,
         ]
         contact_problems = self.discovery.list_problems(is_refusal_explained=is_refusal_explained)
-        if contact_problems:
-            reports += contact_problems
-        else:
+        reports += contact_problems
+        if not contact_problems:  # a contact's problem takes precedence, and may itself be about another cluster key
             reports.append(monitor.other_key_problem)
 
         problems = [report for report in reports if report]

@@ -170,7 +170,8 @@ class Core:
                 self.known_nodes.forget(name)
                 self.local_node.on_members_changed()
                 self.local_node.save_soon()
-            # With no live members, some are about to join, and a save now would postpone the one that records them.
+            # The next two events cause a save only if another member is live. If none is, some are about to join.
+            # Saves are rate-limited, so a save now would postpone the one that records those members.
             case AddressesChanged() if self.node.has_live_others():
                 self.local_node.save_eventually()
             case LocalNodeUpdated() if self.node.has_live_others():

@@ -54,8 +54,10 @@ class Dialler:
 
 
 async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint, other: Endpoint) -> None:
-    """Connect to `preferred`, and also to `other` once that has failed or used up its head start. Only the first
-    connection is used. Raise OSError if there is none."""
+    """Connect to `preferred` or `other`, and use the first connection that is made. Raise OSError if that yields none.
+
+    `other` is tried as soon as `preferred` has failed, or has not connected within HEAD_START_S.
+    """
     race = _ConnectionRace(make_protocol)
     attempts = [asyncio.create_task(race.attempt(preferred))]
     try:
@@ -70,8 +72,9 @@ async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint
         for task in attempts:
             task.cancel()
 
-    # There can be a winner even now, if it connected first but then failed. Its error is the one that matters.
-    raise race.errors[race.winner or preferred]
+    if race.winner is not None:  # it was the first to connect, but failed right afterwards
+        raise race.errors[race.winner]
+    raise race.errors[preferred]
 
 
 class _ConnectionRace:

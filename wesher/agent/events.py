@@ -160,13 +160,13 @@ class MemberLog:
 
     def __init__(self, history: EventHistory) -> None:
         self.history = history
-        self._failed: set[str] = set()
-        self._this_minute: Counter[str] = Counter()
+        self._failed_names: set[str] = set()  # the members whose last event was "failed"
+        self._counts_this_minute: Counter[str] = Counter()  # of events, by kind
 
     def on_event(self, event: Event) -> None:
         match event:
             case MemberJoined(member):
-                kind = "returned" if member.name in self._failed else "joined"
+                kind = "returned" if member.name in self._failed_names else "joined"
                 self.report(kind, member.name, member)
             case MemberGone(member):
                 kind = "left" if member.state is NodeState.LEFT else "failed"
@@ -179,22 +179,23 @@ class MemberLog:
         address = None if member is None else str(member.endpoint.ip)
         self.history.add(kind, member=name, address=address)
 
-        self._failed.discard(name)
+        # Remember whether the member has failed, so that `on_event` can report its next join as "returned".
+        self._failed_names.discard(name)
         if kind == "failed":
-            if len(self._failed) >= MAX_REMEMBERED_FAILURES:
-                self._failed.clear()
-            self._failed.add(name)
+            if len(self._failed_names) >= MAX_REMEMBERED_FAILURES:
+                self._failed_names.clear()
+            self._failed_names.add(name)
 
-        if not self._this_minute:  # this event begins a new minute
+        if not self._counts_this_minute:  # this event begins a new minute
             asyncio.get_running_loop().call_later(_SUMMARY_INTERVAL_S, self._log_suppressed_and_reset)
-        self._this_minute[kind] += 1
-        if self._this_minute[kind] <= MAX_LINES_PER_MINUTE:
+        self._counts_this_minute[kind] += 1
+        if self._counts_this_minute[kind] <= MAX_LINES_PER_MINUTE:
             where = f" at {address}" if address else ""
             log.log(_LEVELS[kind], "node %s %s%s", ascii(name), kind, where)
 
     def _log_suppressed_and_reset(self) -> None:
-        counts = self._this_minute
-        self._this_minute = Counter()
+        counts = self._counts_this_minute
+        self._counts_this_minute = Counter()
         for kind, count in counts.items():
             if count > MAX_LINES_PER_MINUTE:
                 suppressed = count - MAX_LINES_PER_MINUTE

@@ -80,4 +80,4 @@ def test_the_number_of_remembered_failures_is_limited(caplog: pytest.LogCaptureF
             log.on_event(MemberGone(member(f"n{number}", state=NodeState.DEAD)))
 
     asyncio.run(run())
-    assert len(log._failed) <= MAX_REMEMBERED_FAILURES
+    assert len(log._failed_names) <= MAX_REMEMBERED_FAILURES
