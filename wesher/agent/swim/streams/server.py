@@ -108,7 +108,7 @@ class StreamServer:
     def read_request(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[ServerResult]:
         """Serve a member's request or a stranger's, and return what `Node` must merge or report. Raise WireError if a
         member's request is malformed."""
-        if self._door is None:
+        if self._door is None:  # there is no owner, so whoever has the cluster key is a member
             return self._on_request(stream, exchange, exchange.reader.decode(plain), now)
 
         letter = self._door.admit_request(plain)
@@ -119,7 +119,8 @@ class StreamServer:
         exchange.request_nonce = letter.nonce
         results: list[ServerResult] = []
         if self._door.is_news(letter):
-            results.append(StatementsReceived(letter.chain[-1:]))  # the one that an owner has signed
+            owner_statement = letter.chain[-1]  # the sender's certificate, or the token that has signed it
+            results.append(StatementsReceived((owner_statement,)))
         results += self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)
         return results
 
@@ -135,12 +136,12 @@ class StreamServer:
 
         request = find_report_request(message)
         if request is not None:  # a view query, whose answer waits for the report
-            request = self._await_report(exchange, request, now)
-            if isinstance(request, AddressRequest):
-                return [ReportRequested(request)]  # without `message`, which is therefore not merged
-            return [message, ReportRequested(request)]
+            pending_request = self._await_report(exchange, request, now)
+            if isinstance(pending_request, AddressRequest):
+                return [ReportRequested(pending_request)]  # the push/pull of an address request isn't merged
+            return [message, ReportRequested(pending_request)]
 
-        exchange.gone = self._recall_requester(message, now)  # `_serve` adds this to the answer
+        exchange.dead_requester = self._recall_requester(message, now)  # if it must refute its death
         if message.nodes and self._is_reply_deferred:
             exchange.deferred_request = message
             exchange.deadline = now + DEFERRED_REPLY_DELAY_S
@@ -189,7 +190,9 @@ class StreamServer:
             case PushPull():
                 # Unless answers are deferred, the answer comes before the merge, as in memberlist.
                 user_state = self._make_answer_state(message, is_brief=False)
-                answer = self._outbox.encode_push_pull(join=message.join, user_state=user_state, gone=exchange.gone)
+                answer = self._outbox.encode_push_pull(
+                    join=message.join, user_state=user_state, gone=exchange.dead_requester
+                )
                 self._reply(stream, exchange, answer)
             case UserMessage() | ErrorReply() | Ack():
                 self._counters["unexpected stream message"] += 1

@@ -61,7 +61,7 @@ class ActiveStream:
     source: IPv4Address | IPv6Address | None = None  # the address from which an accepted stream came
     local_ip: IPv4Address | IPv6Address | None = None  # the address of this host at which an accepted stream arrived
     deferred_request: PushPull | None = None  # a push/pull that is merged already, and not answered yet
-    gone: Member | None = None  # for the answer: see `Membership.recall_requester`
+    dead_requester: Member | None = None  # for the answer: see `Membership.recall_requester`
     dialled: Endpoint | None = None  # the address at which `endpoint` is reached
     is_brief: bool = False  # the push/pull only compares digests (push_pull.py)
     member_name: str = ""  # the member that a view query is for, unless it is for whoever is at `endpoint`
