@@ -74,11 +74,11 @@ class AddressConflictResolver:
             await wait_for_event(self._changed, RETRY_INTERVAL_S if must_retry else None)
             self._changed.clear()
 
-            # If there is a conflict and an address to move to, wait first: the conflict may resolve itself.
-            if self._find_rival() is not None and self._list_free_attempts():
-                await asyncio.sleep(self._backoff.get_delay(monotonic()))
+            is_about_to_move = self._find_rival() is not None and bool(self._list_free_attempts())
+            if is_about_to_move:
+                await asyncio.sleep(self._backoff.get_delay(monotonic()))  # the conflict may resolve itself meanwhile
 
-            rival = self._find_rival()
+            rival = self._find_rival()  # look again, because the claims may have changed during the wait
             if rival is not None:
                 await self._give_way_to(rival)
             else:

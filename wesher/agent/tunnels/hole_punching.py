@@ -231,15 +231,14 @@ class HolePuncher:
     # --- an attempt
 
     async def _attempt(self, pair: _Pair) -> None:
-        """Negotiate an attempt, carry it out, and watch the direct path if that has produced one."""
+        """Negotiate an attempt and carry it out. If the tunnel is direct afterwards, watch it."""
         outcome = await self._negotiate(pair)
         if isinstance(outcome, Attempt):
-            pair.reason = await self._punch(pair, outcome)
-        elif outcome is not None:
+            has_succeeded = await self._punch(pair, outcome)
+            # The reason is shown only while the tunnel is relayed. After a success, that means the path has been lost.
+            pair.reason = RelayReason.LOST if has_succeeded else RelayReason.FAILED
+        else:
             pair.reason = outcome
-        elif pair.reason is not RelayReason.LOST:
-            # No attempt is due yet. Unless a direct path was lost, that is because an earlier attempt has failed.
-            pair.reason = RelayReason.FAILED
 
         # Negotiate again after OFFER_INTERVAL_S, or earlier if the wait for the next attempt ends before that.
         now = monotonic()
@@ -251,9 +250,9 @@ class HolePuncher:
         if self._is_punched(pair):
             await self._watch(pair)
 
-    async def _negotiate(self, pair: _Pair) -> Attempt | RelayReason | None:
+    async def _negotiate(self, pair: _Pair) -> Attempt | RelayReason:
         """Agree on an attempt with the peer, and return it once the relay has signalled its start. Otherwise, return
-        why there is none, or None if the next one isn't due yet."""
+        why the tunnel stays relayed."""
         if not self._is_enabled:
             self._send(pair.gossip, Offer(declines=True))
             return RelayReason.DISABLED
@@ -271,9 +270,9 @@ class HolePuncher:
             return RelayReason.UNANSWERED
         return await self._exchange_offers(pair, relay)
 
-    async def _exchange_offers(self, pair: _Pair, relay: Endpoint) -> Attempt | RelayReason | None:
-        """Swap offers with the peer, plan the attempt from both, and wait for the relay's signal to start it. The
-        result is that of `_negotiate`."""
+    async def _exchange_offers(self, pair: _Pair, relay: Endpoint) -> Attempt | RelayReason:
+        """Swap offers with the peer, plan the attempt from both, and wait for the relay's signal to start it.
+        Return the attempt, or else why the tunnel stays relayed."""
         own_offer = pair.schedule.complete(self._make_offer(pair), monotonic())
         request = replace(own_offer, wants_answer=True)
         await self._repeat(pair, [(pair.gossip, request)], is_answered=lambda: pair.peer_offer)
@@ -283,9 +282,7 @@ class HolePuncher:
         relayed_round_trip_ms = own_offer.round_trip_ms + pair.peer_offer.round_trip_ms  # each end's, to the relay
         pair.round_trip_s = min(relayed_round_trip_ms / 1000, MAX_PAUSE_S)
 
-        plan = pair.schedule.plan(own_offer, pair.peer_offer, monotonic())
-        if isinstance(plan, Attempt) and not self._is_acceptable(plan.endpoint):
-            plan = RelayReason.NO_ADDRESS
+        plan = self._plan_attempt(pair, own_offer, pair.peer_offer)
         if not isinstance(plan, Attempt):
             self._send(pair.gossip, own_offer)  # the peer may not have it yet
             return plan
@@ -298,17 +295,26 @@ class HolePuncher:
             return RelayReason.UNANSWERED
         return plan
 
-    async def _punch(self, pair: _Pair, attempt: Attempt) -> RelayReason:
-        """Move the tunnel to the direct path, and back if that stays silent.
+    def _plan_attempt(self, pair: _Pair, own_offer: Offer, peer_offer: Offer) -> Attempt | RelayReason:
+        """Return the attempt that follows from the two offers, or else why the tunnel stays relayed."""
+        plan = pair.schedule.plan(own_offer, peer_offer, monotonic())
+        if plan is None:  # no attempt is due yet, because a direct path was lost or an earlier attempt has failed
+            return RelayReason.LOST if pair.reason is RelayReason.LOST else RelayReason.FAILED
+        if isinstance(plan, Attempt) and not self._is_acceptable(plan.endpoint):
+            return RelayReason.NO_ADDRESS
+        return plan
 
-        Return the reason to show whenever the tunnel is relayed from now on: FAILED, or after a success LOST."""
+    async def _punch(self, pair: _Pair, attempt: Attempt) -> bool:
+        """Move the tunnel to the direct path, and return whether that works. If not, move it back to the relay."""
         assert pair.signalled_at is not None  # noqa: S101 - see _exchange_offers
         pair.schedule.attempted_at = pair.signalled_at
         punch_at = pair.signalled_at + attempt.delay_s
 
-        # If the helper sets the endpoint too late, a failure is this host's own fault. Compute the limit beforehand,
-        # because a slow change raises `setup_s`, the helper's usual time, and would thus raise its own limit.
-        late_at = punch_at + PROBING_S / 2 + 2 * self._path_monitor.setup_s
+        # If the helper sets the endpoint after `late_at`, a failure is this host's own fault. Read the helper's usual
+        # time (`setup_s`) before the punch, because a slow punch would raise it.
+        margin_s = PROBING_S / 2
+        allowed_setup_s = 2 * self._path_monitor.setup_s
+        late_at = punch_at + margin_s + allowed_setup_s
 
         await asyncio.sleep(punch_at - monotonic())
         await self._path_monitor.punch(pair.public_key, attempt.endpoint)
@@ -322,14 +328,14 @@ class HolePuncher:
         # The relay has resumed, and may have delivered the last probes. So check WireGuard's endpoint as well.
         if pair.is_heard and await self._is_still_direct(pair):
             self.results["direct"] += 1
-            return RelayReason.LOST
+            return True
 
         await self._path_monitor.end_punch(pair.public_key, keeps_session=True)
         self._gossip.send(pair.gossip, b"")  # in case the peer has heard us: its WireGuard follows this packet
         self.results["failed"] += 1
         pair.schedule.on_failed(monotonic(), is_own_fault=is_late)
         log.info("tunnel to %a: no direct path to %s, so it stays relayed", pair.name, attempt.endpoint)
-        return RelayReason.FAILED
+        return False
 
     async def _is_still_direct(self, pair: _Pair) -> bool:
         """Read the tunnel's endpoint from WireGuard, and return whether it is still on its punched path."""
@@ -395,7 +401,7 @@ class HolePuncher:
 
     async def _test_while_punched(self, pair: _Pair) -> None:
         """Test the direct path whenever WireGuard's counters put it in doubt, and fall back to a relay if it fails."""
-        counters = None
+        path_liveness = None  # created from the first reading of the direct path
         while self._is_punched(pair):
             status = await self._read_status(pair, liveness.READING_INTERVAL_S)
             if status is None or not self._is_enabled:
@@ -405,15 +411,15 @@ class HolePuncher:
             if self._find_relay(status) is not None:
                 continue  # paths/selection.py is about to follow the peer to that relay
 
-            if counters is None:
-                counters = liveness.Liveness(status.rx_bytes, status.tx_bytes)
-            is_in_doubt = counters.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
-            if is_in_doubt and not await self._test(pair, status):
+            if path_liveness is None:
+                path_liveness = liveness.Liveness(status.rx_bytes, status.tx_bytes)
+            is_in_doubt = path_liveness.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
+            if is_in_doubt and await self._probe_for_silence(pair, status):
                 await self._fall_back(pair)
 
-    async def _test(self, pair: _Pair, before: PeerStatus) -> bool:
-        """Probe the direct path, and return whether it works. If the peer's agent is down and can't answer, any other
-        packet that has arrived since the reading `before` will do."""
+    async def _probe_for_silence(self, pair: _Pair, before: PeerStatus) -> bool:
+        """Probe the direct path, and return True if it is silent: no probe is answered, and no other packet has arrived
+        since the reading `before`. Other packets count because the peer's agent may be down while its tunnel works."""
         pair.is_heard = False
         is_answered = await self._repeat(
             pair,
@@ -423,12 +429,12 @@ class HolePuncher:
             repeats=round(liveness.TEST_S / liveness.TEST_PROBE_INTERVAL_S),
         )
         if is_answered:
-            return True
+            return False
 
         after = await self._read_status(pair)
         if after is None:
-            return True  # WireGuard no longer has the peer, which the caller handles at its next reading
-        return after.rx_bytes != before.rx_bytes
+            return False  # WireGuard no longer has the peer, which the caller handles at its next reading
+        return after.rx_bytes == before.rx_bytes
 
     async def _fall_back(self, pair: _Pair) -> None:
         """Leave the direct path, and start a new session through a relay. WireGuard would take 5 s to repeat a lost

@@ -119,14 +119,14 @@ class PathMonitor:
             node.get_lag,
             node.estimate_round_trip,
         )
-        self._queued_changes: list[Callable[[], None]] = []  # to `_paths`; the next `choose` makes them
+        self._queued_path_updates: list[Callable[[], None]] = []  # calls to `_paths`; the next `choose` makes them
 
         # The readings of WireGuard's counters.
         self._statuses: Mapping[bytes, PeerStatus] = {}
         self._checked_at = -inf
         self._reading_wanted_at = inf
 
-        # The first two are cleared as soon as they are set, so they wake only the tasks that are already waiting.
+        # `_has_read` and `_has_applied` are cleared as soon as they are set, so they wake only tasks that already wait.
         self._has_read = asyncio.Event()
         self._has_applied = asyncio.Event()
         self._changed = asyncio.Event()  # wakes `run`
@@ -160,56 +160,66 @@ class PathMonitor:
         """Return `changes` with their endpoints filled in, along with any other peers whose path may have changed.
         Apply pending resets, and give gossip these members' other addresses. Raises HelperGone.
 
-        `changes` has the wanted peer, or None, for each name that there is news about. If this node's own address has
-        changed, that is all of them. Peers in `rejected_names` were refused by the helper, so can't be relays."""
+        `changes` maps each name that there is news about to its wanted peer, or to None if it is to have no tunnel.
+        After a change of this node's own address, it has all names. Peers in `rejected_names` were refused by the
+        helper, so they can't be relays."""
         if self._checked_at == -inf:  # before the first reading: go on with the endpoints that WireGuard already has
             statuses = await self._helper.read_status()
             self._paths.adopt(statuses)
             self._act_on_counters(statuses)
 
         now = monotonic()
-        chosen = self._choose_paths(changes, rejected_names, now)
+        peers_with_paths = self._choose_paths(changes, rejected_names, now)
         next_opening_at = self._paths.get_next_opening(now)
         if next_opening_at < inf:  # some tunnel has been put off until then
             asyncio.get_running_loop().call_later(next_opening_at - now, self._request_sync)
 
-        carried = self._paths.list_carried()  # the tunnels over TCP, by public key
-        self._catch_up([peer for peer in chosen if peer.public_key in carried])
+        keys_over_tcp = self._paths.list_carried()
+        self._catch_up([peer for peer in peers_with_paths if peer.public_key in keys_over_tcp])
 
-        routed: dict[str, Peer | None] = dict.fromkeys(changes)  # a name that gets no peer below stays None
-        for peer in self.carriers.assign(chosen, carried):
-            routed[peer.name] = peer
+        updated_peers: dict[str, Peer | None] = dict.fromkeys(changes)  # a name that gets no peer below stays None
+        for peer in self.carriers.assign(peers_with_paths, keys_over_tcp):
+            updated_peers[peer.name] = peer
 
-        relayed_names = {peer.name for peer in chosen if peer.relay_port or peer.public_key in carried}
-        self._offer_addresses(routed, relayed_names)
-        return routed
+        relayed_names = {peer.name for peer in peers_with_paths if peer.relay_port or peer.public_key in keys_over_tcp}
+        self._offer_addresses(updated_peers, relayed_names)
+        return updated_peers
 
     def _choose_paths(
         self, changes: Mapping[str, Peer | None], rejected_names: Collection[str], now: float
     ) -> list[Peer]:
-        """Record the `changes` to the wanted peers, and make the queued changes to `_paths`, such as resets. Return the
-        peers that may be affected, each with the path that is now chosen for it."""
+        """Record the `changes` to the wanted peers, and choose a path for each peer that may be affected. Return those
+        peers, with their paths filled in."""
         is_node_hidden = self._node.identity.is_hidden
         former_keys = [self._wanted[name].public_key for name in changes if name in self._wanted]
+        self._record_changes(changes, rejected_names)
+
+        former_tcp_reaches = self._tcp_reaches
+        self._tcp_reaches = self._choose_tcp_relays() if is_node_hidden else {}
+        self._update_shared_ip()
+        self._run_queued_path_updates()
+
+        # Suspect relays, and those to try over TCP, can change without appearing in `changes`.
+        affected_names = {*changes, *self._suspect_relays, *former_tcp_reaches, *self._tcp_reaches}
+        names_to_route = self._wanted.keys() & affected_names
+
+        peers = [self._wanted[name] for name in names_to_route]
+        reaches = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names_to_route}
+        relays = self._list_relays(names_to_route)
+        return self._paths.choose(peers, reaches, relays, now, is_hidden=is_node_hidden, gone=former_keys)
+
+    def _record_changes(self, changes: Mapping[str, Peer | None], rejected_names: Collection[str]) -> None:
+        """Replace the wanted peer of each name in `changes`, or remove it if the name maps to None."""
         for name, peer in changes.items():
             self._forget_peer(name)
             if peer is not None:
                 self._record_peer(peer, may_relay=name not in rejected_names)
 
-        former_tcp_reaches = self._tcp_reaches
-        self._tcp_reaches = self._choose_tcp_relays() if is_node_hidden else {}
-        self._update_shared_ip()
-        while self._queued_changes:
-            make_change = self._queued_changes.pop(0)
-            make_change()
-
-        # Suspect relays, and those to try over TCP, can change without appearing in `changes`.
-        affected_names = {*changes, *self._suspect_relays, *former_tcp_reaches, *self._tcp_reaches}
-        names = self._wanted.keys() & affected_names
-        peers = [self._wanted[name] for name in names]
-        reaches = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names}
-        relays = self._list_relays(names)
-        return self._paths.choose(peers, reaches, relays, now, is_hidden=is_node_hidden, gone=former_keys)
+    def _run_queued_path_updates(self) -> None:
+        """Make the calls to `_paths`, such as resets, that have been waiting for the next `choose`."""
+        while self._queued_path_updates:
+            update_paths = self._queued_path_updates.pop(0)
+            update_paths()
 
     def on_applied(self, active_peers: Mapping[str, Peer], names: Collection[str]) -> None:
         """Record and log the paths that the helper has set, and tell gossip and the relay which peers have a tunnel.
@@ -234,7 +244,10 @@ class PathMonitor:
         if urgent_keys:
             asyncio.get_running_loop().call_later(URGENT_PACKET_DELAY_S, self._send_into_tunnels, urgent_keys)
 
-        self._update_transport(changed_peers, instead_of=former_addresses if former_peers else None)
+        if former_peers:
+            self._update_transport(changed_peers, instead_of=former_addresses)
+        else:  # replace all of the relay's clients
+            self._update_transport(changed_peers, instead_of=None)
         self._changed.set()
         self._has_applied.set()  # wakes the tasks that are waiting in `_carry_out`
         self._has_applied.clear()
@@ -267,13 +280,13 @@ class PathMonitor:
     def reset(self, peers: Iterable[Peer]) -> None:
         """Schedule a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
         for peer in peers:
-            self._queued_changes.append(partial(self._paths.reset, peer.public_key))
+            self._queued_path_updates.append(partial(self._paths.reset, peer.public_key))
             self._request_sync()
 
     def start_over(self, peers: Iterable[Peer]) -> None:
         """Like `reset`, but choose the paths as if the tunnels were new."""
         for peer in peers:
-            self._queued_changes.append(partial(self._paths.start_over, peer.public_key))
+            self._queued_path_updates.append(partial(self._paths.start_over, peer.public_key))
             self._request_sync()
 
     def list_reopenable_peers(self) -> list[Peer]:
@@ -281,7 +294,7 @@ class PathMonitor:
 
     def forget_timestamp(self, public_key: bytes) -> None:
         """Schedule a reset after which WireGuard accepts older handshakes from the peer (mesh/unanswered.py)."""
-        self._queued_changes.append(partial(self._paths.forget_timestamp, public_key))
+        self._queued_path_updates.append(partial(self._paths.forget_timestamp, public_key))
         self._request_sync()
 
     def get_quiet_since(self, public_key: bytes) -> float:
@@ -334,9 +347,9 @@ class PathMonitor:
 
     async def _carry_out(self, change: Callable[[], None]) -> None:
         """Queue a change to `_paths` for the next `choose`, and wait until the helper has applied the result."""
-        self._queued_changes.append(change)
+        self._queued_path_updates.append(change)
         self._request_sync()
-        while change in self._queued_changes:
+        while change in self._queued_path_updates:
             await self._has_applied.wait()
         async with self.lock:  # the helper may still be at work on it
             pass

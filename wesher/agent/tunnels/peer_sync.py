@@ -77,12 +77,12 @@ log = logging.getLogger("agent")
 class PeerSync:
     """Chooses the peers and sends them to the helper. Its attributes hold the latest outcome:
 
-    active_peers    the peers that the helper has accepted, by name
-    refused         the members that got no tunnel, or no line in the hosts file
-    failures        the requests that the helper couldn't carry out
-    names           the names that the helper holds or has refused
-    path_monitor    chooses each peer's endpoint
-    gateways        chooses the gateway for each accepted subnet"""
+    active_peers      the peers that the helper has accepted, by name
+    refused           the members that got no tunnel, or no line in the hosts file
+    failed_requests   the errors of the requests that the helper couldn't carry out
+    names             the names that the helper holds or has refused
+    path_monitor      chooses each peer's endpoint
+    gateways          chooses the gateway for each accepted subnet"""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class PeerSync:
     ) -> None:
         self.active_peers: dict[str, Peer] = dict(local_node.session.active_peers)
         self.refused: tuple[Refusal, ...] = ()
-        self.failures: tuple[HelperRefused, ...] = ()
+        self.failed_requests: tuple[HelperRefused, ...] = ()
         self.names: dict[str, NameReport] = {}
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
         self.path_monitor = PathMonitor(node, local_node, helper, gossip, known_nodes, self.request_sync)
@@ -126,7 +126,7 @@ class PeerSync:
         self._changed_names = node.watch_members()
         self._selector = PeerSelector(node.get_member, node.rank_members, self._list_underlay_addresses)
         self._wanted: dict[str, Peer] = {}
-        self._marked_names: set[str] = set()  # of the gateways in use, and of the peers whose name is deferred
+        self._marked_names: set[str] = set()  # the gateways in use, and the peers whose name is deferred
         self._own_addresses: object = None  # as of the last sync of all names
         self._full_sync_at = -inf
         self._keys_with_handshake: frozenset[bytes] = frozenset()
@@ -150,7 +150,7 @@ class PeerSync:
         """The encoded faults from the last attempt to set the peers and write the hosts file, and for the networks
         from DHCP or a router that cover peers' addresses."""
         faults = []
-        for failure in self.failures:
+        for failure in self.failed_requests:
             if failure.op is Op.WRITE_HOSTS:
                 faults.append(Fault.HOSTS_NOT_WRITTEN.encode(failure.errno))
             else:
@@ -276,7 +276,7 @@ class PeerSync:
         """Return the seconds until a retry is due or the selection may change by itself, or None if neither will."""
         changes = self._retention.next_change(), self.gateways.next_change(), self._new_names.next_change()
         times = [at for at in changes if at is not None]
-        if self.failures:
+        if self.failed_requests:
             times.append(monotonic() + RETRY_INTERVAL_S)
         if self._selector.is_contested:
             times.append(self._handshakes_read_at + CONTEST_CHECK_INTERVAL_S)
@@ -303,7 +303,7 @@ class PeerSync:
         if has_news or must_resend or forgotten_names:
             await self._apply(forgotten_names, must_write_hosts=must_resend)
             self.path_monitor.setup_times_s.append(monotonic() - began_at)
-            if self.failures:
+            if self.failed_requests:
                 self._must_resend = True
             else:
                 self.synced.set()
@@ -350,16 +350,19 @@ class PeerSync:
         return changes
 
     def _update_retained_peers(self, now: float) -> None:
-        """Decide which peers keep their tunnel although their member isn't live."""
-        # `_retention` needs the members that are gone, and those that it retains now, which may be live again.
+        """Set `_retained_peers` to the peers that keep their tunnel although their member isn't live: those in a grace
+        period (mesh/retention.py), and those whose tunnel still works (mesh/doubted_peers.py)."""
+        # `_retention` must see the members that are gone. It must also see those that it retains now, in case they are
+        # live again.
         members = list(self._node.get_gone())
         for name in self._retention.list_names():
             member = self._node.get_member(name)
             if member is not None:
                 members.append(member)
 
-        peers = self._retention.update(members, self.active_peers, now)
-        peers += self._find_doubted_peers({peer.name for peer in peers})
+        peers_in_grace = self._retention.update(members, self.active_peers, now)
+        self._update_doubted_peers(names_in_grace={peer.name for peer in peers_in_grace})
+        peers = (*peers_in_grace, *self._doubted.peers)
 
         ownership = self._local_node.ownership
         admitted_peers = tuple(
@@ -367,17 +370,17 @@ class PeerSync:
         )
         self._retained_peers = () if ownership.is_revoked else admitted_peers  # nobody answers a revoked node
 
-    def _find_doubted_peers(self, retained_names: Set[str]) -> tuple[Peer, ...]:
-        """Return the peers whose member isn't live but whose tunnel still works, and start testing those tunnels.
+    def _update_doubted_peers(self, names_in_grace: Set[str]) -> None:
+        """Set `_doubted` to the peers whose member isn't live but whose tunnel still works, and have those tested.
 
         This applies to peers with a certificate, which gossip alone must not remove (mesh/doubted_peers.py). The
-        `retained_names` are left out, because they keep their tunnel anyway."""
+        `names_in_grace` are left out, because they keep their tunnel anyway."""
         pinned = self._local_node.session.pinned
         formerly_retained_names = (peer.name for peer in self._retained_peers)
         candidate_names = {*self._changed_names, *formerly_retained_names, *self._doubted.names}
 
         doubted_peers = []
-        for name in sorted(candidate_names - retained_names):
+        for name in sorted(candidate_names - names_in_grace):
             peer = self.active_peers.get(name)
             if peer is None or not needs_certificate(pinned, name):
                 continue
@@ -389,8 +392,7 @@ class PeerSync:
         was_testing = bool(self._doubted.peers)
         self._doubted.update(doubted_peers)
         if self._doubted.peers and not was_testing:
-            self.path_monitor.request_reading()
-        return tuple(self._doubted.peers)
+            self.path_monitor.request_reading()  # after the reading, `watch_counters` sends the test packets
 
     def _update_wanted(self, routed: Mapping[str, Peer | None]) -> bool:
         """Merge the `routed` peers into the wanted ones, where None removes a peer. Then assign the subnets, and defer
@@ -418,8 +420,8 @@ class PeerSync:
     def _mark_peers(
         self, replaced_peers: Mapping[str, Peer | None], subnets: Mapping[str, int], deferred_names: Set[str]
     ) -> bool:
-        """Mark the wanted peers that are gateways (`Peer.subnets`) or whose name is deferred, and clear outdated marks.
-        Return whether any peer is new, changed or to be reset.
+        """Bring the two marks of the wanted peers up to date: `Peer.subnets`, for a gateway, and `is_name_deferred`,
+        for a name that stays out of the hosts file for now. Return whether any peer is new, changed or to be reset.
 
         `replaced_peers` has the former peer, or None, for each name that this sync has updated."""
         formerly_marked_names = self._marked_names
@@ -437,13 +439,13 @@ class PeerSync:
             if peer.subnets != subnet_bits or peer.is_name_deferred != is_deferred:
                 peer = replace(peer, subnets=subnet_bits, is_name_deferred=is_deferred)
 
-            if former_peer is None or peer != former_peer or peer.is_reset:
+            if former_peer is None or peer != former_peer or peer.is_reset:  # comparing peers ignores `is_reset`
                 has_news = True
-            elif not former_peer.is_reset:
-                # An unchanged peer remains the same object, which makes it cheap to compare. But `==` ignores
-                # `is_reset`, and reusing an object that has it set would reset the tunnel again.
-                peer = former_peer
-            self._wanted[name] = peer
+                self._wanted[name] = peer
+            elif former_peer.is_reset:
+                self._wanted[name] = peer  # keeping the former object would reset the tunnel again
+            else:
+                self._wanted[name] = former_peer  # `_list_differences` compares by identity, which is cheap
         return has_news
 
     def _list_underlay_addresses(self) -> set[str]:
@@ -461,34 +463,26 @@ class PeerSync:
         return addresses
 
     async def _apply(self, forgotten_names: Collection[str], *, must_write_hosts: bool) -> None:
-        """Install the wanted peers, have the helper write the hosts file, and process its verdicts. Requests that the
-        helper couldn't carry out end up in `failures`."""
-        failures = []
+        """Install the wanted peers, update the hosts file, and process the helper's verdicts. Set `failed_requests`.
+
+        If installing fails, `active_peers` stays as it is, but the hosts file is still written."""
         try:
-            accepted_peers, refused = await self._install_wanted()
-        except HelperRefused as refusal:
-            failures.append(refusal)
-            accepted_peers = self.active_peers
-            refused = None
+            accepted_peers, negative_verdicts = await self._install_wanted()
+        except HelperRefused as install_error:
+            hosts_errors = await self._update_hosts_file(forgotten_names, must_write=True)
+            self._record_failed_requests([install_error, *hosts_errors])
+            return
 
         changed_names = _list_differences(self.active_peers, accepted_peers)
         changes = [(self.active_peers.get(name), accepted_peers.get(name)) for name in changed_names]
-        try:
-            if must_write_hosts or failures or _affects_hosts_file(changes):
-                await self._write_hosts()
-            if await self._release_held_names(forgotten_names):
-                await self._write_hosts()
-        except HelperRefused as refusal:
-            failures.append(refusal)
+        must_write = must_write_hosts or _affects_hosts_file(changes)
+        hosts_errors = await self._update_hosts_file(forgotten_names, must_write=must_write)
+        self._record_failed_requests(hosts_errors)
 
-        self.failures = tuple(failures)
-        for failure in failures:
-            log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
-
-        if refused is not None:  # the peers were installed
-            self.active_peers = accepted_peers  # only now, so that this never runs ahead of the hosts file
-            self._schedule_first_packets(changes)
-            self._process_verdicts(refused)
+        self.active_peers = accepted_peers  # not earlier, so that it never runs ahead of the hosts file
+        self._schedule_first_packets(changes)
+        self._update_rejected_names(negative_verdicts)
+        self._helper_refusals = self._explain_helper_refusals(negative_verdicts)
 
     async def _install_wanted(self) -> tuple[dict[str, Peer], dict[str, PeerVerdict]]:
         """Install the wanted peers. Return those that the helper has accepted, and its verdicts on the others, both by
@@ -497,20 +491,37 @@ class PeerSync:
         verdicts = await self._installer.install(peers)
 
         accepted_peers = {}
-        refused: dict[str, PeerVerdict] = {}
+        negative_verdicts: dict[str, PeerVerdict] = {}
         for peer, verdict in zip(peers, verdicts, strict=True):
             if verdict is PeerVerdict.ACCEPTED:
                 accepted_peers[peer.name] = peer
             else:
-                refused[peer.name] = verdict
-        return accepted_peers, refused
+                negative_verdicts[peer.name] = verdict
+        return accepted_peers, negative_verdicts
+
+    async def _update_hosts_file(self, forgotten_names: Collection[str], *, must_write: bool) -> list[HelperRefused]:
+        """Write the hosts file if `must_write`, and again if any of the `forgotten_names` is released. Return the
+        errors. There is at most one, because the first failed request ends the update."""
+        try:
+            if must_write:
+                await self._write_hosts()
+            if await self._release_held_names(forgotten_names):
+                await self._write_hosts()
+        except HelperRefused as error:
+            return [error]
+        return []
+
+    def _record_failed_requests(self, errors: Sequence[HelperRefused]) -> None:
+        self.failed_requests = tuple(errors)
+        for error in errors:
+            log.error("the kernel refused %s: %s", error.op.name.lower(), error)
 
     async def _write_hosts(self) -> None:
         """Have the helper write the hosts file, read its verdicts on names, and log once if the file was replaced."""
         try:
             await self._helper.write_hosts()
-        except HelperRefused as refusal:
-            if refusal.errno != ESTALE:
+        except HelperRefused as error:
+            if error.errno != ESTALE:
                 raise
             if not self._is_hosts_file_replaced:
                 log.error("%s", Fault.HOSTS_REPLACED())
@@ -545,28 +556,32 @@ class PeerSync:
         peer_count = len(self.active_peers)
         schedule_first_packets(self._local_node, new_peers, peer_count, reset_peers, self.path_monitor.is_working)
 
-    def _process_verdicts(self, refused: Mapping[str, PeerVerdict]) -> None:
-        """Record why the helper has given some peers no tunnel, or no line in the hosts file. If the set of rejected
-        peers has changed, request another sync. A peer that merely exceeds a limit doesn't count as rejected."""
-        rejected_names = frozenset(name for name, verdict in refused.items() if verdict is not PeerVerdict.TOO_MANY)
+    def _update_rejected_names(self, negative_verdicts: Mapping[str, PeerVerdict]) -> None:
+        """Record which peers the helper has rejected, and request another sync if that set has changed. A peer that
+        merely exceeds a limit doesn't count as rejected."""
+        rejected_names = frozenset(
+            name for name, verdict in negative_verdicts.items() if verdict is not PeerVerdict.TOO_MANY
+        )
         if rejected_names != self._rejected_names:
             self._changed_names |= rejected_names.symmetric_difference(self._rejected_names)
             self.request_sync()  # other members may take over as peers, gateways or relays
         self._rejected_names = rejected_names
 
+    def _explain_helper_refusals(self, negative_verdicts: Mapping[str, PeerVerdict]) -> tuple[Refusal, ...]:
+        """Return a Refusal for each wanted peer that has got no tunnel, or is refused a line in the hosts file."""
         double_names = self._find_double_names()
         refusals = []
-        for name in sorted({*refused, *double_names, *self.names}):
+        for name in sorted({*negative_verdicts, *double_names, *self.names}):
             peer = self._wanted.get(name)
             if peer is None:
                 continue
-            if name in refused:
-                refusals.append(self._explain_refused_peer(peer, refused[name]))
+            if name in negative_verdicts:
+                refusals.append(self._explain_refused_peer(peer, negative_verdicts[name]))
                 continue
             name_refusal = self._explain_missing_name(peer, double_names)
             if name_refusal is not None:
                 refusals.append(name_refusal)
-        self._helper_refusals = tuple(refusals)
+        return tuple(refusals)
 
     def _find_double_names(self) -> set[str]:
         """Return each wanted name that --hosts-suffix would turn into the full name of another peer. A peer that the
@@ -594,7 +609,8 @@ class PeerSync:
 
     def _record_refusals(self) -> None:
         """Collect the selector's and the helper's refusals in `refused`, and log those that are new and unexpected."""
-        # Leave out the retained peers. Their refusals stay in `_helper_refusals`, so the helper needn't be asked again.
+        # A retained peer's refusal isn't reported. It stays in `_helper_refusals` all the same, so that it can be
+        # reported without asking the helper again when the member is back.
         retained_names = {peer.name for peer in self._retained_peers}
         helper_refusals = [refusal for refusal in self._helper_refusals if refusal.name not in retained_names]
         refusals = (*self._selector.refused, *helper_refusals)
@@ -604,10 +620,15 @@ class PeerSync:
             if refusal in known_refusals or refusal.is_expected:
                 continue
             if self._log_limit.allow(refusal, monotonic()):
-                prefix = "" if refusal.peer_reason else "no hosts line: "
-                reason = read_fault(refusal.peer_reason or refusal.hosts_reason)
-                log.warning("node %s: %s%s", ascii(refusal.name), prefix, reason.cause)
+                _log_refusal(refusal)
         self.refused = refusals
+
+
+def _log_refusal(refusal: Refusal) -> None:
+    """Log why a member has no tunnel or, if it has one, why it has no line in the hosts file."""
+    prefix = "" if refusal.peer_reason else "no hosts line: "
+    reason = read_fault(refusal.peer_reason or refusal.hosts_reason)
+    log.warning("node %s: %s%s", ascii(refusal.name), prefix, reason.cause)
 
 
 def _list_differences(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> list[str]:

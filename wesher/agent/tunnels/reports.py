@@ -154,7 +154,8 @@ class TunnelReporter:
         source_ip = None
         if peer is not None and tunnel is not None:
             source_ip = _find_unexpected_source(peer, tunnel)
-            if self._track_received_bytes(name, tunnel.rx_bytes):
+            has_received_more = self._track_received_bytes(name, tunnel.rx_bytes)
+            if has_received_more:
                 send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
 
         return TunnelReport(
@@ -164,7 +165,7 @@ class TunnelReporter:
             missed_pings=self._node.missed_pings.get(name, 0),
             is_tcp_open=is_tcp_open,
             source_ip=source_ip,
-            refusal=self._explain_missing_tunnel(name, is_known=member is not None),
+            refusal=self._explain_missing_tunnel(name, is_member=member is not None),
             open_ports=open_ports,
         )
 
@@ -200,14 +201,15 @@ class TunnelReporter:
         self._received[name] = _Reading(now, rx_bytes)
         return previous is not None and previous.rx_bytes != rx_bytes
 
-    def _explain_missing_tunnel(self, name: str, *, is_known: bool) -> str:
-        """Return the encoded fault that explains why there is no working tunnel to `name`, or an empty string."""
-        is_active = name in self._peer_sync.active_peers  # even if the member has failed and gossip has dropped it
-        if not is_active:
-            absence = self._explain_absence(name)
-            if absence:
-                return absence
-            if not is_known:
+    def _explain_missing_tunnel(self, name: str, *, is_member: bool) -> str:
+        """Return the encoded fault that explains why there is no working tunnel to `name`, or an empty string if this
+        node knows of no obstacle. `is_member` says whether a member of that name was found."""
+        has_peer = name in self._peer_sync.active_peers  # a peer can outlast a member that gossip has dropped
+        if not has_peer:
+            why_not_a_member = self._explain_absence(name)
+            if why_not_a_member:
+                return why_not_a_member
+            if not is_member:
                 return Fault.NOT_A_MEMBER.encode()
 
         refusals = [refusal for refusal in self._peer_sync.refused if refusal.name == name]
@@ -215,7 +217,9 @@ class TunnelReporter:
             return refusals[0].peer_reason
         if name in self._local_node.members_unable_to_read:
             return Fault.METADATA_UNREAD.encode()
-        return "" if is_active else Fault.NO_TUNNEL_YET.encode()
+        if not has_peer:
+            return Fault.NO_TUNNEL_YET.encode()
+        return ""
 
 
 def _report_rules(pinned: PinnedPolicy, request: RulesRequest) -> list[RulesReport]:

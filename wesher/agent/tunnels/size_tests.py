@@ -113,7 +113,8 @@ class SizeTester:
 
     def on_probe(self, probe: SizeProbe, source: Endpoint) -> None:
         """Record the echo of a probe that this node has sent, or else echo the peer's probe."""
-        tunnel = self._tunnels.get(self._path_monitor.get_name(source.ip) or "")
+        name = self._path_monitor.get_name(source.ip)
+        tunnel = None if name is None else self._tunnels.get(name)
         if probe.is_echo:
             if tunnel is not None and tunnel.test is not None:
                 tunnel.test.on_echo(probe, source)
@@ -121,12 +122,14 @@ class SizeTester:
 
         self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
 
-        # The peer's test may be a reason to test from this end too. Tests start when the counters are read.
+        # The peer is testing the path, which may be a reason to test it from this end too.
         if tunnel is None:
             return
-        is_testing = tunnel.test is not None and not tunnel.test.is_over
-        if not is_testing and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
-            self._path_monitor.request_reading()
+        if tunnel.test is not None and not tunnel.test.is_over:
+            return
+        should_test = tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt)
+        if should_test:
+            self._path_monitor.request_reading()  # tests start when the counters are read
 
     def _update_tunnels(self) -> None:
         """Keep a record for each testable peer, for as long as its key and its address stay the same."""

@@ -43,14 +43,12 @@ class TunnelUsage:
             return
 
         # Each peer's previous and current status. A new peer counts as unchanged.
-        changes = [(self._statuses.get(key, status), status) for key, status in statuses.items()]
-        # A relayed packet is counted twice: in its own tunnel, and in the tunnel to the relay, which is that tunnel's
-        # endpoint. Collect the endpoints in use, so that the second count doesn't make a relay look busy.
-        endpoints_sent_to = {new.endpoint for old, new in changes if new.tx_bytes != old.tx_bytes}
+        status_pairs = [(self._statuses.get(key, status), status) for key, status in statuses.items()]
+        endpoints_sent_to = {new.endpoint for old, new in status_pairs if new.tx_bytes != old.tx_bytes}
         self._update_busy(peers, statuses, endpoints_sent_to, now)
 
         elapsed_s = now - self._observed_at
-        received_bytes = max((new.rx_bytes - old.rx_bytes for old, new in changes), default=0)
+        received_bytes = max((new.rx_bytes - old.rx_bytes for old, new in status_pairs), default=0)
         is_receiving = received_bytes >= MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
         if self.busy or is_receiving or self._is_gateway():
             self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)  # a large mesh has long gaps between readings
@@ -66,8 +64,8 @@ class TunnelUsage:
         now: float,
     ) -> None:
         """Set `busy` to the peers that other programs are sending to. Each peer has a `Demand` in `_gossip.demands`,
-        which tells their traffic from gossip's. A peer whose overlay address is among the `endpoints_sent_to` has
-        served as a relay since the last reading, so this one doesn't count for it."""
+        which tells their traffic from gossip's. `endpoints_sent_to` has the WireGuard endpoint of each tunnel that has
+        sent anything since the last reading."""
         former_demands = self._gossip.demands
         self._gossip.demands = {peer.overlay_addr: former_demands.get(peer.overlay_addr) or Demand() for peer in peers}
         stream_addresses = set(self._gossip.stream_addrs.values())  # of gossip's own TCP connections
@@ -82,6 +80,9 @@ class TunnelUsage:
             status = statuses.get(peer.public_key)
             if status is None:
                 continue
+
+            # A relayed tunnel's endpoint is the relay's overlay address, so its packets are counted again in the tunnel
+            # to the relay. That second count must not make the relay look busy.
             has_relayed = address in endpoints_sent_to
             is_busy = demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=has_relayed)
             if is_busy:
