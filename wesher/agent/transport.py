@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
@@ -73,10 +73,16 @@ _STREAM_BYTES: Final = 3000
 _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(20) + BATCH_ANCILLARY_BYTES
 """The first part is for the address at which a datagram arrived (launcher/sockets.py)."""
 
-_ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None, str]
-"""The kind of result, the endpoint, the request, and the name of the member if the exchange is for a particular one."""
-
 _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
+
+
+class _ExchangeKey(NamedTuple):
+    """What identifies an exchange, so that its result finds the callers that wait for it."""
+
+    result_type: type[Event]
+    endpoint: Endpoint
+    request: ReportRequest | None = None  # the report that a view query asks for
+    member_name: str = ""  # set if a view query is for a particular member
 
 
 @dataclass(slots=True)
@@ -102,7 +108,7 @@ class GossipTransport:
 
         # Datagrams
         self._udp = udp
-        self._has_input = False  # since `process_output`, a datagram has arrived that wasn't of a cached flow
+        self._has_input = False  # whether `_on_datagram` has run since the last `process_output`
         self._arrivals: dict[Address, Address] = {}
         """The local address at which each sender's datagrams have just arrived. Replies must come from that address,
         or the sender or a firewall along the path will drop them."""
@@ -115,7 +121,7 @@ class GossipTransport:
         self._server: asyncio.Server | None = None
         self._streams: dict[int, asyncio.Transport] = {}
         self.stream_addrs: dict[int, Address] = {}  # the other end of each open stream
-        self._closing: list[asyncio.Transport] = []
+        self._closing: list[asyncio.Transport] = []  # closed streams that may still have bytes to send
         self._last_accepted = -1  # accepted streams get the odd numbers
         self._dials: dict[int, asyncio.Task[None]] = {}
         self._exchanges: dict[_ExchangeKey, _Exchange] = {}
@@ -127,7 +133,7 @@ class GossipTransport:
         self.relay_udp = udp
         """The socket at which the relay's data packets arrive (launcher/sockets.py), to be set before `start`."""
         self._is_relaying_due = False  # the event loop will call `_relay_packets`
-        self._has_batches = False
+        self._has_batches = False  # whether the kernel passes several datagrams per system call (relay/batches.py)
         self.on_carrier: Callable[[asyncio.Transport, Address, bytes], None] | None = None
         """Takes over a connection that turns out to be a carrier, with its source and the bytes so far."""
 
@@ -273,7 +279,7 @@ class GossipTransport:
 
         If an identical exchange is running, just wait for that one. But if one of its callers has been cancelled, start
         another attempt too, because the kernel may by now be waiting many seconds to repeat the earlier SYN."""
-        key = (kind, to, request, member_name)
+        key = _ExchangeKey(kind, to, request, member_name)
         exchange = self._exchanges.setdefault(key, _Exchange(self._loop.create_future()))
         if exchange.running_attempts == 0 or exchange.is_abandoned:
             exchange.running_attempts += 1
@@ -313,11 +319,10 @@ class GossipTransport:
 
     def _finish_attempt(self, result: PushPullFinished | ViewQueryFinished) -> None:
         """Hand `result` to the callers of `_exchange`, unless it is a failure and another attempt is under way."""
-        key: _ExchangeKey
         if isinstance(result, ViewQueryFinished):
-            key = (ViewQueryFinished, result.endpoint, result.request, result.member_name)
+            key = _ExchangeKey(ViewQueryFinished, result.endpoint, result.request, result.member_name)
         elif result.join:
-            key = (PushPullFinished, result.endpoint, None, "")
+            key = _ExchangeKey(PushPullFinished, result.endpoint)
         else:
             return  # nobody waits for the push/pulls that the node starts by itself
 
@@ -368,10 +373,11 @@ class GossipTransport:
         return has_more
 
     def _read_datagrams(self, udp: socket.socket) -> bool:
-        """Read about _MAX_DATAGRAMS_PER_DRAIN datagrams at most, and handle each. Return whether there may be more.
+        """Read and handle datagrams until none is waiting or the budget is spent. Return whether there may be more.
 
-        A datagram of a flow that the relay has cached (relay/queues.py) goes straight to its queue. This loop runs for
-        every relayed packet, so it stays tight.
+        A flow is the datagrams that have the same origin and the same first bytes. If the relay has cached a flow
+        (relay/queues.py), its datagrams go straight to their queue. This loop runs for every relayed packet, so it
+        stays tight.
         """
         relay = self.relay
         budget = _MAX_DATAGRAMS_PER_DRAIN
@@ -397,15 +403,16 @@ class GossipTransport:
                     continue
                 is_genuine = self._on_datagram(udp, data, flow)
                 if not is_genuine:
-                    # A hundred tiny datagrams in a batch take hardly more of the socket's buffer than one. If we tried
-                    # them all, a stranger could put seconds of work ahead of an ack.
+                    # Drop the rest of the batch. A hundred tiny datagrams in a batch take hardly more of the socket's
+                    # buffer than one, so if we tried them all, a stranger could put seconds of work ahead of an ack.
                     break
         return True
 
     def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
         """Pass a datagram whose flow isn't cached to NAT traversal, the relay or the node.
 
-        Return False if it is junk, which no node would send. `flow` is put together by `_read_datagrams`.
+        Return False if it is junk, which no node would send, or if it has arrived where gossip is ignored.
+        `flow` is `((source address, *ancillary data), first bytes)`.
         """
         self._has_input = True
         origin, _ = flow
@@ -435,8 +442,8 @@ class GossipTransport:
     def _relay_packets(self) -> None:
         """Send some of the relay's packets, and leave the rest for the event loop's next round.
 
-        If they fill the send buffer, because the link is slower than the agent, they wait in their queues, so
-        that the pairs of clients still take turns."""
+        If the link is slower than the agent, the send buffer fills up. The remaining packets then wait in their queues
+        until the socket is writable, so that the pairs of clients still take turns."""
         self._is_relaying_due = False
         if self.relay is None:
             return
@@ -446,11 +453,12 @@ class GossipTransport:
             self.relay.queues.send(send_some, _MAX_RELAYED_PER_TURN, self._count_send_error)
         except BlockingIOError:
             self._loop.add_writer(self.relay_udp, self._on_writable)
-        else:
-            if self.relay.queues.is_empty:
-                return
+            self._is_relaying_due = True
+            return
+
+        if not self.relay.queues.is_empty:
             self._loop.call_soon(self._relay_packets)
-        self._is_relaying_due = True
+            self._is_relaying_due = True
 
     def _on_writable(self) -> None:
         self._loop.remove_writer(self.relay_udp)
