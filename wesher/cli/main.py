@@ -274,11 +274,10 @@ class ExtractedKey(NamedTuple):
 
 
 def extract_cluster_key(argv: Sequence[str], environment: Mapping[str, str]) -> ExtractedKey | None:
-    """Return the cluster key, and `argv` and `environment` without it; or None if there is nothing to remove.
+    """Take the cluster key out of `argv` and `environment`. Return None if both are to stay as they are.
 
-    As with every option, the command line wins, so a key file there discards a key in the environment. A key and a key
-    file on the same command line are left for the parser to refuse, as is an empty option. An empty variable counts as
-    unset.
+    As with every option, the command line wins over the environment. An empty --cluster-key is left for the parser to
+    refuse.
     """
     option_key, clean_argv = _split_off_key_option(argv)
     has_key_file = any(argument.partition("=")[0] == "--cluster-key-file" for argument in clean_argv)
@@ -287,13 +286,14 @@ def extract_cluster_key(argv: Sequence[str], environment: Mapping[str, str]) -> 
 
     if option_key is not None:
         if has_key_file:
-            return None
+            return None  # the parser will refuse the two options together
         return ExtractedKey(option_key, clean_argv, clean_environment)
 
     if variable_key is None:
         return None
     if has_key_file or not variable_key:
-        return ExtractedKey(None, clean_argv, clean_environment)
+        # The variable is overridden or empty. Remove it, but don't use it as the key.
+        return ExtractedKey(key=None, argv=clean_argv, environment=clean_environment)
     return ExtractedKey(variable_key, clean_argv, clean_environment)
 
 

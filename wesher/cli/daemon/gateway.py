@@ -48,15 +48,17 @@ def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bo
     and `wesher guest` does the same after each change. wesher-gateway-watch.service runs it with only --watch, which
     maintains whatever the latest run has set up.
     """
-    has_changes = remove or routes is not None or interface is not None
-    if watch and not has_changes and os.path.exists(PLAN_FILE):  # an earlier run has set up what is to be maintained
+    is_watch_only = watch and not remove and routes is None and interface is None
+    if is_watch_only and os.path.exists(PLAN_FILE):  # an earlier run has set up what is to be maintained
         watcher.watch()
         return
 
-    # A mistake in the settings is raised last, so that one mesh's typo doesn't leave the others without their rules.
-    # With --watch, mistakes aren't collected, and `read_forwarding` raises the first one at once.
+    # Mistakes in the settings are collected, and the first is raised at the end, so that one mesh's typo doesn't leave
+    # the others without their rules.
     mistakes: list[UserError] = []
-    forwarding = read_forwarding(interface, routes, None if watch else mistakes)
+    collect_in = None if watch else mistakes  # with --watch, the first mistake is raised at once
+    forwarding = read_forwarding(interface, routes, mistakes=collect_in)
+
     if remove:
         forwarding = Forwarding([overlay._replace(subnets=()) for overlay in forwarding.overlays])
     outcome = upkeep.apply(forwarding)

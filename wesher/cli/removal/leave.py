@@ -40,12 +40,10 @@ def leave(daemon: Daemon) -> None:
     failure = None
     try:
         daemon.post(Left, {})
-        done = "this node has left the mesh: its tunnels are removed, and the daemon is stopping"
     except KeyboardInterrupt:
         raise click.ClickException("interrupted, but the daemon is still leaving the mesh; see its log") from None
     except UserError as error:
         failure = error
-        done = "the daemon was not running; the tunnels are removed, and the nodes' overlay addresses are unblocked"
 
     # Clean up the host even if the request has failed.
     was_enabled = next_boot.disable_service()
@@ -54,11 +52,15 @@ def leave(daemon: Daemon) -> None:
     delete_table_after_agent(daemon.interface, daemon.settings.recall("confined-uid") or "")
     about_guests = _dismiss_guests(daemon.interface)
 
-    has_left_without_daemon = isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)
-    if failure is not None and not has_left_without_daemon:
+    has_undone_anything = was_enabled or was_blocked
+    if failure is None:
+        summary = "this node has left the mesh: its tunnels are removed, and the daemon is stopping"
+    elif isinstance(failure, DaemonNotRunning) and has_undone_anything:
+        summary = "the daemon was not running; the tunnels are removed, and the nodes' overlay addresses are unblocked"
+    else:
         raise failure
 
-    for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
+    for line in (summary, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
         show(adapt_commands(line))
     if about_guests:
         show(adapt_commands(about_guests))
