@@ -58,28 +58,28 @@ def list_faults(status: NodeStatus | None) -> set[Fault]:
 
 
 def check_invited_name(service: InstalledService, invited: str) -> None:
-    """Raise CommandError unless this host can simply take the name from a token.
+    """Check that this host has the name `invited` from a token, or can simply take it.
 
-    A host that has another name so far can't if it is a member already, or if that name is configured. Nor can it if
-    it has settings from a mesh file, because their access rules were meant for the old name.
+    Raises CommandError if the host has another name and is tied to it: it has no systemd, the name is configured, it is
+    a member already, or it has settings from a mesh file, whose access rules were meant for that name.
     """
     text = read_text(service.settings_file)
     # WESHER_NODE_NAME only applies if the helper runs as a service of its own, which it doesn't without systemd.
     is_manual = isinstance(service, ManualService)
-    configured = "" if is_manual else service.find_setting("WESHER_NODE_NAME", text)
-    settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured})
-    present = find_own_name(settings)
-    if present == invited:
+    configured_name = "" if is_manual else service.find_setting("WESHER_NODE_NAME", text)
+    settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured_name})
+    present_name = find_own_name(settings)
+    if present_name == invited:
         return
 
     if is_manual:
         raise CommandError(
-            f"the token is for a node called {invited}, but without systemd, this one goes by {Name(present)}, so "
-            "nothing was changed; change the host name, or ask for a token without a name"
+            f"the token is for a node called {invited}, but without systemd, this one goes by {Name(present_name)}, "
+            "so nothing was changed; change the host name, or ask for a token without a name"
         )
 
     has_file_settings = bool(list_marked(text))
-    is_set_up = bool(configured) or has_file_settings or is_member(settings)
+    is_set_up = bool(configured_name) or has_file_settings or is_member(settings)
     if not is_set_up:
         return
 
@@ -88,7 +88,7 @@ def check_invited_name(service: InstalledService, invited: str) -> None:
     if has_file_settings:
         fix += f", then `{command} --file mesh.toml` to get the settings for that name"
     raise CommandError(
-        f"the token is for a node called {invited}, but this host is set up as {Name(present)}, so nothing was "
+        f"the token is for a node called {invited}, but this host is set up as {Name(present_name)}, so nothing was "
         f"changed; {fix}, and try again"
     )
 
@@ -119,21 +119,30 @@ def choose_node(
     name = configured_name or os.uname().nodename
 
     if not has_joined:
+        # A key may be left over, as from a disk image. If it is known to belong to another name, replace it.
         recorded_name = read_recorded_name(service.unit.options.get_text("key-dir"), service.interface)
-        is_key_for_other_name = recorded_name not in ("", name)
+        is_key_for_other_name = bool(recorded_name) and recorded_name != name
         return NodeChoice(name, needs_new_key=is_key_for_other_name)
     if status is not None and _is_key_unusable(status, name):
         return NodeChoice(name, needs_new_key=True)
     if configured_name:
         return NodeChoice(name)
+    return _choose_unconfigured_name(service, settings, invitation, host_name=name)
 
-    # No name is configured. A node with an owner keeps its name, even if its host has been renamed.
+
+def _choose_unconfigured_name(
+    service: InstalledService, settings: str, invitation: Invitation | None, host_name: str
+) -> NodeChoice:
+    """Choose for a member that has no configured name. Without an owner, it goes by the host name. With one, it keeps
+    the name that goes with its key, even if the host has been renamed, unless the token doesn't admit that name."""
     owners = service.find_setting("WESHER_OWNER", settings)
     if not owners:
-        return NodeChoice(name)
-    kept_name = _find_kept_name(service, settings, owners) or name
-    if invitation and invitation.grant and not kept_name.startswith(invitation.grant.prefix):
-        return NodeChoice(name, needs_new_key=True)  # the token doesn't admit the name that goes with the key
+        return NodeChoice(host_name)
+
+    kept_name = _find_kept_name(service, settings, owners) or host_name
+    grant = invitation.grant if invitation else None
+    if grant and not kept_name.startswith(grant.prefix):
+        return NodeChoice(host_name, needs_new_key=True)
     return NodeChoice(kept_name)
 
 

@@ -133,24 +133,36 @@ def _sign_before(deadline: float, signing: SelfSigning) -> bool:
 
 
 def _await_tunnels(pod: InstalledService, deadline: float) -> bool:
-    """Wait until the tunnels to all live peers work, and return whether any has worked.
-
-    The first one has until the `deadline`. The others then get only MAX_DEFERRAL_S, because one node that is down must
-    not keep the pod from starting.
-    """
-    has_tunnel = False
+    """Wait until the `deadline` for a first tunnel to work, and return whether one has. If so, also wait briefly for
+    the others."""
     while time.monotonic() < deadline:
         status = pod.read_status()
         if status is not None:
-            live_peers = [peer for peer in status.peers if peer.state == "alive"]
-            proofs = prove_tunnels(live_peers, pod.daemon).values()
-            if not has_tunnel and any(proof.works for proof in proofs):
-                has_tunnel = True
-                deadline = time.monotonic() + MAX_DEFERRAL_S
-            if has_tunnel and all(proof.works for proof in proofs):
-                break
+            tunnels_work = _test_tunnels(pod, status)
+            if any(tunnels_work):
+                if not all(tunnels_work):
+                    _await_remaining_tunnels(pod)
+                return True
         time.sleep(_POLL_INTERVAL_S)
-    return has_tunnel
+    return False
+
+
+def _await_remaining_tunnels(pod: InstalledService) -> None:
+    """Wait until the tunnels to all live peers work. Give up after MAX_DEFERRAL_S, because one node that is down must
+    not keep the pod from starting."""
+    deadline = time.monotonic() + MAX_DEFERRAL_S
+    time.sleep(_POLL_INTERVAL_S)  # the caller has just tested them
+    while time.monotonic() < deadline:
+        status = pod.read_status()
+        if status is not None and all(_test_tunnels(pod, status)):
+            return
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _test_tunnels(pod: InstalledService, status: NodeStatus) -> list[bool]:
+    """Return, for each live peer, whether its tunnel works."""
+    live_peers = [peer for peer in status.peers if peer.state == "alive"]
+    return [proof.works for proof in prove_tunnels(live_peers, pod.daemon).values()]
 
 
 def _settle_owners(invitation: Invitation, environment: Mapping[str, str]) -> Invitation:

@@ -128,9 +128,9 @@ class SelfSigning:
         return self.service.daemon.settings.find("address-range") != str(self.grant.addresses)
 
     def sign(self, status: NodeStatus | None) -> bool:
-        """Give the daemon its certificates, and return True.
+        """Give the daemon its certificates if it is ready for them, and return whether it was.
 
-        Return False if there is no `status`, or the helper doesn't run with a name, an owner and a range that fit the
+        It is ready if it has answered with a `status`, and its helper's mesh, node name and address range all fit the
         token. Raises UserError if the token is revoked, or the agent doesn't accept the certificates.
         """
         daemon = self.service.daemon
@@ -142,9 +142,11 @@ class SelfSigning:
         if not name.startswith(grant.prefix) or self.is_other_range():
             return False
 
+        # The agent may have learned that an owner has revoked the token.
         statements = daemon.get(StatementSet).statements
         revocation = grant.revocation
-        self.check_revocations(signed.signature for signed in statements if signed.statement == revocation)
+        revocation_signatures = [signed.signature for signed in statements if signed.statement == revocation]
+        self.check_revocations(revocation_signatures)
 
         certificates = self._make_certificates(name, helper_settings, status)
         for start in range(0, len(certificates), _CERTIFICATES_PER_REQUEST):
