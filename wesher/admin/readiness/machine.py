@@ -174,6 +174,7 @@ def check_runtime_directory(start: PlannedStart) -> CheckOutput:
         return
     path = start.options.runtime_dir
     agent, _ = start.users
+    # A dry run changes nothing. It raises LaunchError as a start would, and returns whether the directory exists.
     exists = hand_over_runtime(path, agent, dry_run=True)
 
     if _is_directory_in_the_way(start.options.control_socket):

@@ -59,23 +59,20 @@ def check_bind_address(start: PlannedStart) -> CheckOutput:
     address to bind."""
     if isinstance(start.bind_address, START_FAILURES):
         raise start.bind_address
+    bound = start.bind_address.bind
     advertised, why = start.advertised_addr
-    report = start.address_report  # how the nodes in --join see this one, if any has answered
+    report = start.address_report  # how the nodes in --join see this one, or None if none has said
     assert advertised is not None  # noqa: S101 - something is bound
 
-    if report is not None and not report.is_reached:
-        yield ok("this node is behind NAT or a firewall, so it gossips through its tunnels")
-        return
     if report is None and start.is_running and not start.is_address_fixed:
         # The running daemon may have learned another address than the one predicted here.
-        yield ok(f"{start.bind_address.bind} is bound; `sudo wesher status` shows the advertised address")
-        return
-
-    address = advertised.ip
-    if report is not None and not is_of_this_host(report.source):  # NAT translates the address
-        address = report.source
-        why = "other nodes reach this node at that address"
-    yield ok(f"{start.bind_address.bind} is bound, {address} is advertised ({why})")
+        yield ok(f"{bound} is bound; `sudo wesher status` shows the advertised address")
+    elif report is not None and not report.is_reached:
+        yield ok("this node is behind NAT or a firewall, so it gossips through its tunnels")
+    elif report is not None and not is_of_this_host(report.source):  # NAT translates the address
+        yield ok(f"{bound} is bound, {report.source} is advertised (other nodes reach this node at that address)")
+    else:
+        yield ok(f"{bound} is bound, {advertised.ip} is advertised ({why})")
 
 
 def check_gossip_port(start: PlannedStart) -> CheckOutput:
@@ -124,8 +121,8 @@ def check_join(start: PlannedStart) -> CheckOutput:
         if port_fault:
             yield warning(str(port_fault))
         else:
-            ports = result.choose_gossip_port(contact, cluster_port), wireguard_port
-            yield _rate_contact(name, result, ports, get_port_advice)
+            gossip_port = result.choose_gossip_port(contact, cluster_port)
+            yield _rate_contact(name, result, gossip_port, wireguard_port, get_port_advice)
 
 
 def _describe_start_without_join(start: PlannedStart) -> str:
@@ -138,17 +135,17 @@ def _describe_start_without_join(start: PlannedStart) -> str:
 
 
 def _rate_contact(
-    name: str, result: ContactResult, ports: tuple[int, int], get_port_advice: Callable[[], str]
+    name: str, result: ContactResult, gossip_port: int, wireguard_port: int, get_port_advice: Callable[[], str]
 ) -> tuple[Level, str]:
-    """Return the finding for one contact in --join. `ports` are its gossip and WireGuard ports."""
+    """Return the finding for one contact in --join, given the `result` of probing it."""
     best = result.best_result
     if result.failure:
         failure = Fault[result.failure]()
         return warning(f"{name}: {failure}")
-    if best is None:
+    if best is None:  # nothing has failed, and yet no address was probed
         return ok(f"{name} is this node itself, and is skipped")
 
-    fault = find_contact_fault(name, best, ports, get_port_advice)
+    fault = find_contact_fault(name, best, (gossip_port, wireguard_port), get_port_advice)
     if fault:
         # False means that the contact has tried to connect back to this node and failed. A Go node leaves it at None.
         is_hidden = best.is_own_ip_reached is False
@@ -156,11 +153,14 @@ def _rate_contact(
             fault = Fault.ONLY_TCP(**fault.values)
         return warning(f"{name}: {fault}")
 
-    if best.is_udp_answered is None:
+    is_udp_tested = best.is_udp_answered is not None
+    if not is_udp_tested:
         return ok(f"{name} responds at {best.endpoint} over TCP; testing UDP needs the cluster key")
-    gossip_port, _ = ports
-    udp = f"at port {gossip_port} over UDP" if result.cluster_port_results else "UDP"
-    text = f"{name} responds at {best.endpoint} over TCP and {udp}"
+
+    if result.cluster_port_results:  # the port in --join didn't answer over UDP, so the cluster port was tried
+        text = f"{name} responds at {best.endpoint} over TCP and at port {gossip_port} over UDP"
+    else:
+        text = f"{name} responds at {best.endpoint} over TCP and UDP"
     if best.is_own_port_reached:
         text += ", and can reach this node in return"
     return ok(text)
@@ -198,21 +198,22 @@ def check_backend(start: PlannedStart) -> CheckOutput:
         return
 
     kind = start.options.wireguard
-    may_use_kernel = kind != "userspace"
-    may_use_wireguard_go = kind != "kernel"
-
-    if may_use_kernel:
-        is_in_kernel = predict_kernel_wireguard()
-        if is_in_kernel:
-            yield ok("in the kernel")
-            return
-        if is_in_kernel is None:  # it is unknown, so go on to check the fallback
-            yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-        elif not may_use_wireguard_go:
-            raise make_no_wireguard_error(kind)
-
-    if may_use_wireguard_go:
+    if kind == "userspace":
         yield from _check_wireguard_go(start)
+        return
+
+    is_in_kernel = predict_kernel_wireguard()  # None if this host doesn't show it
+    if is_in_kernel:
+        yield ok("in the kernel")
+        return
+    if is_in_kernel is None:
+        yield warning(_KERNEL_WIREGUARD_UNKNOWN)
+
+    may_fall_back = kind != "kernel"
+    if may_fall_back:
+        yield from _check_wireguard_go(start)
+    elif is_in_kernel is False:
+        raise make_no_wireguard_error(kind)
 
 
 def _will_provide_wireguard(start: PlannedStart) -> bool:
@@ -286,23 +287,23 @@ def check_interface(start: PlannedStart) -> CheckOutput:
     """Check that the interface name is free, or that an earlier run left the interface."""
     name = start.pinned.interface
     if Component.HELPER in start.components:
-        description = _describe_helper_link(start)
-        if description:
-            yield ok(description)
+        reusable_link = _describe_reusable_link(start)
+        if reusable_link:
+            yield ok(reusable_link)
             return
 
     if start.is_running:
         yield ok(f"{name} is not checked, because wesher is running")
     elif not _has_stale_link(start):
         yield ok(f"{name} is free")
-    elif start.is_running is None:
+    elif start.is_running is None:  # this user can't tell
         yield warning(f"{name} belongs to wesher, which may be running; use sudo to be sure")
     else:
         yield ok(f"{name} is left over from an earlier run, and will be replaced")
 
 
-def _describe_helper_link(start: PlannedStart) -> str:
-    """Return what a separate helper would do with an existing link, or "" if it would do the same as the launcher."""
+def _describe_reusable_link(start: PlannedStart) -> str:
+    """Describe the existing link that a separate helper would use, or return "" if there is no such link."""
     name = start.pinned.interface
     with closing(Preflight(start.pinned)) as preflight:
         if preflight.is_helper_link():
@@ -362,18 +363,20 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
 def _rate_accepted_subnet(start: PlannedStart, network: Network, gateways: Sequence[str]) -> tuple[Level, str]:
     """Return the finding for a subnet that this node accepts from `gateways`, or from any node if there are none."""
     with closing(Preflight(start.pinned)) as preflight:
-        local_networks = preflight.find_local_networks(network)
+        routes_within = preflight.find_local_networks(network)
 
     if any(network.overlaps(route.network) for route in start.config.routes):
         return ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
-    if local_networks:
+    if routes_within:  # this host routes the subnet, or a part of it, outside the tunnels
         return warning(
-            f"{network}: this host has its own route to {abbreviate_list(local_networks)}, which it uses instead of a "
+            f"{network}: this host has its own route to {abbreviate_list(routes_within)}, which it uses instead of a "
             "gateway; if that is a different network, renumber one of the two"
         )
-    wider_overlaps = find_local_overlaps([network])
-    if wider_overlaps:
-        return warning(str(wider_overlaps[0]))
+
+    # This host may also be attached to a larger network that contains the subnet.
+    overlap_warnings = find_local_overlaps([network])
+    if overlap_warnings:
+        return warning(str(overlap_warnings[0]))
     return ok(f"{network} is accepted from {_describe_gateways(gateways)}")
 
 
@@ -436,7 +439,8 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     """Warn if other nodes can't reach the subnets of --routes. Forwarding is set up along with the daemon, so there is
     nothing to check while that is stopped."""
     networks = [route.network for route in start.options.routes]
-    if not networks or start.is_running is False:
+    is_known_to_be_stopped = start.is_running is False
+    if not networks or is_known_to_be_stopped:
         return
     interface = start.pinned.interface
     can_read_rules = os.geteuid() == 0
@@ -444,8 +448,9 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     unforwarded = [network for network in networks if not _is_forwarded(network, can_read_rules=can_read_rules)]
     if unforwarded:
         command = "sudo wesher gateway"
-        unconfigured = set(unforwarded) - _read_configured_subnets(interface)
-        if unconfigured:  # without options, the command would not know of these
+        subnets_by_default = _read_configured_subnets(interface)  # what the command sets up without options
+        needs_options = any(network not in subnets_by_default for network in unforwarded)
+        if needs_options:
             command += f" --interface {interface} --routes {_format_subnets(networks)}"
         yield warning(f"packets from the mesh to {_format_subnets(unforwarded)} are not forwarded; run: {command}")
     elif can_read_rules:  # all subnets are forwarded, but the setup may still deserve a warning

@@ -17,6 +17,7 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple, TypeVar
 
+from privhelper.addressing import Address
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.contacts import ContactResult, probe_contacts_as_agent
@@ -231,28 +232,40 @@ class PlannedStart:
 
 def _list_usable_answers(contact_results: Sequence[ContactResult], advertised: Endpoint) -> list[AddressAnswer]:
     """Return those of the contacts' answers about this node's address that show how other nodes would reach it."""
-    answers = []
-    asked_at_other_port = set()
-    for contact_result in contact_results:
-        best = contact_result.best_result
-        if best is None:
-            continue
-        if best.endpoint.port != advertised.port:
-            asked_at_other_port.add(best.endpoint.ip)
-        if best.own_ip is not None:
-            report = AddressReport(best.own_ip, is_reached=best.is_own_ip_reached is True)
-            answers.append(AddressAnswer(best.endpoint.ip, report))
-
+    answers = _list_answers(contact_results)
     usable = [answer for answer in answers if not is_private_path(answer.asked, answer.report)]
     if _is_any_cluster_port_open(contact_results):
         return usable
 
-    # A contact with another port in --join may be behind a proxy, whose private address it then reports as ours. The
-    # filter above has dropped such answers, but with the cluster port closed, there is no other way to those contacts.
+    # A contact with another port in --join may be behind a proxy, and then reports the proxy's private address as ours.
+    # The filter above has dropped such answers. Add them back, because with the cluster port closed, the proxy is the
+    # only way to that contact.
+    ips_with_other_port = _collect_ips_with_other_port(contact_results, advertised.port)
     for answer in answers:
-        if answer.asked in asked_at_other_port and is_proxied(answer.asked, answer.report, advertised.ip):
+        if answer.asked in ips_with_other_port and is_proxied(answer.asked, answer.report, advertised.ip):
             usable.append(answer)
     return usable
+
+
+def _list_answers(contact_results: Sequence[ContactResult]) -> list[AddressAnswer]:
+    """Return the answer of each contact that has told this node its address."""
+    answers = []
+    for contact_result in contact_results:
+        best = contact_result.best_result
+        if best is not None and best.own_ip is not None:
+            report = AddressReport(best.own_ip, is_reached=best.is_own_ip_reached is True)
+            answers.append(AddressAnswer(best.endpoint.ip, report))
+    return answers
+
+
+def _collect_ips_with_other_port(contact_results: Sequence[ContactResult], cluster_port: int) -> set[Address]:
+    """Return the addresses of the contacts whose best result is from another port than `cluster_port`."""
+    ips = set()
+    for contact_result in contact_results:
+        best = contact_result.best_result
+        if best is not None and best.endpoint.port != cluster_port:
+            ips.add(best.endpoint.ip)
+    return ips
 
 
 def _is_any_cluster_port_open(contact_results: Sequence[ContactResult]) -> bool:
@@ -268,7 +281,8 @@ def plan_start(options: StartOptions) -> PlannedStart:
     options contradict each other."""
     components = _find_components(options)
     if Component.HELPER in components:
-        # The helper is checked too, so its options on the command line aren't refused, as they are for an agent alone.
+        # An agent alone would refuse the helper's options on its command line. Here they are meant for the helper,
+        # which is checked too, so hide that they came from the command line.
         check_option_conflicts(replace(options, command_line_names=()))
     else:
         check_option_conflicts(options)
