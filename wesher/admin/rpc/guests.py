@@ -166,14 +166,15 @@ def cut_off_guests(unit: str, request: CutOffGuests) -> Done:
 
 
 def retire_guests(unit: str, request: RetireGuests) -> Done:
-    """Record a revocation, and cut off any guest that it hits, even if the disk is full. Raises UserError if either
-    fails."""
+    """Record the request's keys and addresses as revoked, and cut off the guests that have them. Raises UserError if
+    either step fails."""
     _require_host()
     instance = Instance.of_unit(unit)
     with guest_link.lock_file() as text:
         try:
             add_retired(instance, request)
         except UserError as error:
+            # Cut the guests off even if the record can't be written, as on a full disk.
             _remove_guests(instance, text, request)
             raise _make_unsaved_error(error) from None
         warnings = _remove_guests(instance, text, request)
@@ -224,30 +225,30 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
     instance = Instance.of_unit(unit)
     daemon = get_daemon(settings)
     with guest_link.lock_file() as text:
-        is_foreign = _is_foreign(text, instance)
-        before = "" if is_foreign else text  # nothing of another mesh's file is carried over
+        belongs_to_other_mesh = _is_foreign(text, instance)
+        old_text = "" if belongs_to_other_mesh else text  # nothing of another mesh's file is carried over
         if request.net is None:
-            _stop_serving(before)
+            _stop_serving(old_text)
             return Done()
 
-        if is_foreign:
-            guest_link.require_unclaimed(text)
+        if belongs_to_other_mesh:
+            guest_link.require_unclaimed(text)  # passes if that mesh has stopped using the link
         _check_request(request, instance)
         guest_link.require_programs()
         _check_expiry_support(request)
 
-        present = read_guests(before)
-        wanted = list(_convert_guests(request, daemon, present))
-        _check_adoption(present, wanted)
+        present_guests = read_guests(old_text)
+        wanted_guests = list(_convert_guests(request, daemon, present_guests))
+        _check_adoption(present_guests, wanted_guests)
 
         claim = Claim(instance.get_unit(), request.port)
-        after = _plan_interface(before, request.net, claim, settings.parse("overlay-net"))
+        new_text = _plan_interface(old_text, request.net, claim, settings.parse("overlay-net"))
         if request.sealed_key:
-            after = replace_private_key(after, _open_sealed_key(request.sealed_key, settings, instance))
-        after = _add_guests(after, wanted)
-        warnings = guest_link.enforce(before, after)
+            new_text = replace_private_key(new_text, _open_sealed_key(request.sealed_key, settings, instance))
+        new_text = _add_guests(new_text, wanted_guests)
+        warnings = guest_link.enforce(old_text, new_text)
 
-    host_warnings = _list_warnings(request, read_link(after).port, daemon.interface)
+    host_warnings = _list_warnings(request, read_link(new_text).port, daemon.interface)
     return Done(warnings=(*warnings, *host_warnings))
 
 
@@ -361,19 +362,24 @@ def _check_expiry_support(request: ServeGuests) -> None:
         raise CommandError("guests cannot expire here, which takes nftables 0.9.3 and Linux 5.4; upgrade this host")
 
 
+def _collect_excepted_networks(guests: Sequence[Guest]) -> set[Network]:
+    """Return the destinations that any of the `guests` is kept from reaching through its exit."""
+    networks: set[Network] = set()
+    for guest in guests:
+        networks.update(guest.excepted)
+    return networks
+
+
 def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
     """Yield the request's guests as the link's file has them. `present` are the guests that it has now."""
-    # A guest that uses this node as its exit must not reach the public addresses of this node or its router. The
-    # addresses that are excepted now serve as a fallback, in case the lookup fails.
+    # A guest that uses this node as its exit must not reach the public addresses of this node or its router.
     outer_addresses: tuple[Network, ...] = ()
     if any(guest.has_exit for guest in request.guests):
-        former_addresses: set[Network] = set()
-        for present_guest in present:
-            former_addresses.update(present_guest.excepted)
-        outer_addresses = guest_link.list_outer_addresses(daemon, request.host, former_addresses)
+        fallback = _collect_excepted_networks(present)  # in case the lookup fails
+        outer_addresses = guest_link.list_outer_addresses(daemon, request.host, fallback)
 
     for guest in request.guests:
-        if not guest.public_key or not guest.address:
+        if not guest.public_key or not guest.address:  # `_check_guests` has refused these already
             continue
         uses_name_server = guest.has_names or guest.has_exit
         yield Guest(
@@ -404,8 +410,7 @@ def _check_adoption(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:
 def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network) -> str:
     """Return the link's new file, without its guests. Raises CommandError if its network or its port is taken.
 
-    `text` is the present file, if any. Its key stays, since every guest's device knows it. Its listening port stays
-    until the endpoint's port (`claim.port`) changes, because a router may be forwarding that to the listening port.
+    `text` is the present file, or "" if there is none. Its key stays, since every guest's device knows it.
     """
     if not text:
         _require_free_net(net, overlay_net)
@@ -414,8 +419,11 @@ def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network)
 
     link = read_link(text)
     present_claim = read_claim(text)
-    keeps_port = present_claim is None or present_claim == claim
-    port = link.port if keeps_port else claim.port
+
+    # Guests connect to `claim.port`, which a router may be forwarding to another listening port (`link.port`). So the
+    # listening port only changes along with the claim.
+    is_claim_changed = present_claim is not None and present_claim != claim
+    port = claim.port if is_claim_changed else link.port
 
     # A dormant link is down and only keeps its key, so something else may have taken its network or its port.
     is_dormant = guest_link.is_dormant(text)

@@ -76,8 +76,9 @@ class _Change(NamedTuple):
 
 
 def check_rename(unit: str, request: CheckRename) -> Losses:
-    """Say what another node would lose here under a new name. Raises CommandError if the helper is down."""
-    clients = [*list_clients(), *list_tracked_clients()]  # first, because a request to the agent drops root
+    """Return the access and the routes that would be lost on this node if another node, `request.old`, were renamed to
+    `request.new`. Raises CommandError if the helper is down."""
+    clients = [*list_clients(), *list_tracked_clients()]  # needs root, which the first request to the agent drops
     daemon = get_daemon(read_own_settings(unit))
     this_node = daemon.get(NodeStatus).node
     members = daemon.get(MemberList).members
@@ -157,8 +158,8 @@ def begin(unit: str, request: ChangeIdentity) -> Trying:
         trial = IdentityTrial(unit, file, daemon, baseline, record, change.approval)
 
         new_text = apply_changes(file.read(), changes)
-        await_owner = partial(_await_owner, file)
-        _detach(file, partial(trial.run, new_text, confirm=await_owner))
+        find_login_fault = partial(_find_login_fault, file)
+        _detach(file, partial(trial.run, new_text, find_extra_fault=find_login_fault))
 
     address = options.address or derive(options.overlay_net, change.new.name.encode("ascii"), attempt=0)
     return Trying(address=address)
@@ -205,19 +206,21 @@ def _accept_signatures(file: SettingsFile, options: StartOptions, old: Identity,
     private_key = path.read_bytes()
     public_key, gossip_key = _derive_public_keys(private_key)
 
-    expected = None  # without an address, nothing fits
-    if request.address:
-        expected = [
-            revocation_statement(parse_public_key(old.public_key)),
-            certificate_statement(request.name.raw, public_key, gossip_key, request.address),
-            revocation_statement(public_key),
-        ]
+    mismatch = "the signatures do not fit this node, which another command may have changed; try again"
+    if not request.address:  # a certificate always has one
+        raise CommandError(mismatch)
+
+    expected = [
+        revocation_statement(parse_public_key(old.public_key)),
+        certificate_statement(request.name.raw, public_key, gossip_key, request.address),
+        revocation_statement(public_key),
+    ]
     verified = []
     for signed in request.statements:
         if is_signed(options.owner, options.overlay_net, signed.statement, signed.signature):
             verified.append(signed.statement)
     if verified != expected:
-        raise CommandError("the signatures do not fit this node, which another command may have changed; try again")
+        raise CommandError(mismatch)
 
     path.unlink()
     old_revocation, certificate, new_revocation = (_encode_base64(bytes(signed)) for signed in request.statements)
@@ -262,8 +265,15 @@ def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
         os._exit(0)
 
 
-def _await_owner(file: SettingsFile) -> str:
-    """Wait for the owner to log in again, and return "" if they have, or else what has failed.
+def _find_login_fault(file: SettingsFile) -> str:
+    """Wait for the owner to log in again. Return the fault if they don't, or "" if there is none."""
+    if _await_owner(file):
+        return ""
+    return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
+
+
+def _await_owner(file: SettingsFile) -> bool:
+    """Wait for the owner to log in again, and return whether they have done so in time.
 
     This creates an empty file as a flag, which the owner's poll deletes (see `report`).
     """
@@ -276,8 +286,8 @@ def _await_owner(file: SettingsFile) -> str:
     try:
         os.unlink(flag)
     except FileNotFoundError:  # the poll has deleted it
-        return ""
-    return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
+        return True
+    return False
 
 
 def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:

@@ -32,13 +32,16 @@ def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
     key = encode_key(request.public_key)
     with guest_link.lock_file() as text:
         claim = read_claim(text)
-        if claim is None or claim.unit != Instance.of_unit(unit).get_unit() or not guest_link.is_up():
+        if claim is None or claim.unit != Instance.of_unit(unit).get_unit():  # the link isn't this mesh's
+            return ProbeAdmission(public_key=None)
+        if not guest_link.is_up():
             return ProbeAdmission(public_key=None)
         if key in _list_guest_keys(text) or key in guest_link.read_routed_peers():
             raise CommandError("a guest's key cannot be used to test the endpoint")
 
-        deadlines = _read_deadlines()  # of the earlier probes that have not expired
-        stale_probes = _list_probes(text) - deadlines.keys()
+        # Clean up after earlier tests: a probe is stale unless it has a deadline that still lies ahead.
+        deadlines = _read_future_deadlines()
+        stale_probes = _list_probes(text).difference(deadlines)
         guest_link.disconnect(stale_probes)
 
         deadlines[key] = int(clock.uptime()) + PROBE_LIFETIME_S
@@ -65,7 +68,7 @@ def _list_probes(text: str) -> set[str]:
     return guest_link.list_unrouted_peers() - _list_guest_keys(text)
 
 
-def _read_deadlines() -> dict[str, int]:
+def _read_future_deadlines() -> dict[str, int]:
     """Return the deadlines that still lie ahead, by key."""
     deadlines = {}
     for line in read_text(_DEADLINES_FILE).splitlines():
