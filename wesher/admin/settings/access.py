@@ -36,9 +36,9 @@ def _collect_guest_addresses(settings: Settings) -> set[Address]:
 def leave_out_former_guests(
     clients: Iterable[Client], old: Settings, new: Settings, overlay_addr: Address | None
 ) -> list[Client]:
-    """Return the `clients` that aren't former guests, since cutting off a guest is the point of dropping it.
+    """Return the `clients` without the former guests, whose connections are meant to be cut off.
 
-    A client in a guest network counts as a former guest, unless both the `old` and the `new` settings admit it.
+    A guest remains if both the `old` and the `new` settings admit it. `overlay_addr` is this node's, if it is known.
     """
     remaining_guests = _collect_guest_addresses(old) & _collect_guest_addresses(new)
     old_nets = list_guest_nets(old)
@@ -49,10 +49,13 @@ def leave_out_former_guests(
             return False
         if covers(old_nets, client.address):
             return True
+        if not covers(new_nets, client.address):
+            return False
 
-        # A guest that was dropped long ago may still have sockets when its network is accepted again. But a connection
-        # to an address other than `overlay_addr` may come from an ordinary host, which the new network would hide.
-        return client.local == overlay_addr and covers(new_nets, client.address)
+        # The client's network only becomes a guest network now. If it is connected to the overlay address, this is a
+        # socket left by a guest that was dropped long ago. Otherwise it may be an ordinary host, which must stay in
+        # the list, because the new network would hide it.
+        return client.local == overlay_addr
 
     return [client for client in clients if not is_former_guest(client)]
 
@@ -91,16 +94,17 @@ def describe_forbidden(
     guests: Sequence[GuestAddress] = (),
 ) -> list[str]:
     """Describe each of the `clients` that `rules` would cut off. Pass only clients to which access rules apply."""
-    by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "revoked")}
-    node_rules = leave_out_guests(rules, guests)
+    current_members = [member for member in members if member.state not in ("left", "revoked")]
+    members_by_address = {member.overlay_addr: member for member in current_members}
+    node_rules = leave_out_guests(rules, guests)  # a node gains nothing by taking a guest's name
 
     forbidden = []
     for client in clients:
-        member = by_address.get(client.address)
-        guest = next((guest for guest in guests if guest.address == client.address), None)
+        member = members_by_address.get(client.address)
+        guest = _find_guest(guests, client.address)
         if guest is not None:
             source = f"the guest {guest.name}"
-            matching_rules = [rule for rule in rules if list_admitted([rule], [guest])]
+            matching_rules = [rule for rule in rules if _names_guest(rule, guest)]
         elif member is not None:
             source = str(member.name)
             matching_rules = [rule for rule in node_rules if is_named(rule, member)]
@@ -111,6 +115,17 @@ def describe_forbidden(
         if not is_allowed(client, matching_rules):
             forbidden.append(f"{source} to port {client.port}")
     return list(dict.fromkeys(forbidden))
+
+
+def _find_guest(guests: Iterable[GuestAddress], address: Address) -> GuestAddress | None:
+    for guest in guests:
+        if guest.address == address:
+            return guest
+    return None
+
+
+def _names_guest(rule: AccessRule, guest: GuestAddress) -> bool:
+    return bool(list_admitted([rule], [guest]))
 
 
 def describe_forbidden_guests(

@@ -125,15 +125,18 @@ def _restart_on_trial(
     daemon = get_daemon(old)
     update_setup(interface=daemon.interface, service=unit)
 
+    # The trial watches the open connections, other than those of gossip and of former guests.
     clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
     guest_nets = list_guest_nets(old) + list_guest_nets(plan.new_settings)
     if guest_nets:
         clients = leave_out_former_guests(clients, old, plan.new_settings, _find_overlay_addr(daemon))
-    mtu_to_test = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
+
+    is_mtu_new = str(new.mtu) != old.get_text("mtu")
+    mtu_to_test = new.mtu if is_mtu_new else 0  # 0 skips the test with large packets
 
     identity_trial = _plan_identity_change(unit, file, daemon, clients, old, new)
     if identity_trial is not None:
-        if identity_trial.before.inside:  # somebody is connected to the overlay address
+        if identity_trial.before.overlay_clients:
             note("this node's overlay address may change; if your login through the mesh then hangs, open a new one")
         identity_trial.run(plan.text, other_units, mtu_to_test)
         return identity_trial.before.observation.has_tunnel
@@ -166,7 +169,8 @@ def _plan_identity_change(
         status = daemon.get(NodeStatus)
     except UserError:  # a node that is down has nothing to lose
         return None
-    if new.owner:  # an approved node may only take a name and address that an owner has signed already
+    if new.owner:
+        # An approved node may only take a name and address that an owner has signed. Those need no special trial.
         refuse_unsigned_change(daemon, status, new)
         return None
 
@@ -178,8 +182,7 @@ def _plan_identity_change(
 
     before = Baseline.take(daemon, clients)
     has_namesake = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
-    if has_namesake:
-        # Another node goes on using the former name. Keep that name out of the record, or the mesh would forget it.
-        former_name = new_name
-    record = prepare_record(file, old, Identity(former_name), Identity(new_name))
+    # After a successful trial, the mesh forgets the record's old name. That must not hit another node that shares it.
+    recorded_old_name = new_name if has_namesake else former_name
+    record = prepare_record(file, old, Identity(recorded_old_name), Identity(new_name))
     return IdentityTrial(unit, file, daemon, before, record)

@@ -54,15 +54,15 @@ def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str
 
 
 def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
-    """Restart with the new settings, and keep them unless the helper can't use them. In that case, go back and raise
-    CommandError. Raises OSError if a file can't be written."""
+    """Restart with the new settings. If that fails before the helper has put them in force, restore the old ones and
+    raise CommandError. Any later failure is only a warning. Raises OSError if a file can't be written."""
     began = time.time()
     start_guard(unit)
     ignore_signals()
     file.begin_trial(plan.text)
     fault = restart(unit, list_other_units(plan))
 
-    if fault and not _has_helper_started(plan):
+    if fault and not _has_helper_applied(plan):
         file.restore()
         remaining_fault = restart(unit)
         file.end_trial()
@@ -74,7 +74,7 @@ def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
     return describe_restart(unit, plan, began, warnings, is_tested=False)
 
 
-def _has_helper_started(plan: SettingsPlan) -> bool:
+def _has_helper_applied(plan: SettingsPlan) -> bool:
     """Return whether a helper has published the new rules and guests, which it does once they are in the kernel."""
     helper = get_daemon(plan.settings).settings
     # An agent can make its helper exit, so `recall` also accepts what a stopped helper has published. But a node's

@@ -23,7 +23,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.admin.control.answers import NodeStatus, OwnNode
-from wesher.admin.control.command_answers import AcceptedStatements, Forgotten, MemberList
+from wesher.admin.control.command_answers import AcceptedStatements, Forgotten, ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.settings.clients import Client, list_listening_ports
 from wesher.admin.settings.file import SettingsFile
@@ -56,15 +56,15 @@ _RETRY_INTERVAL_S: Final = 1.0
 class Baseline:
     """What works under the old identity.
 
-    inside       the clients of the overlay address. They lose their connections if it changes, but must be able to
-                 open new ones
-    outside      all other clients, whose connections must survive
-    witnesses    the nodes that answer through their tunnels
+    overlay_clients    the clients of the overlay address. They lose their connections if it changes, but must be able
+                       to open new ones
+    other_clients      all other clients, whose connections must survive
+    witnesses          the nodes that answer through their tunnels
     """
 
     node: OwnNode
-    inside: Sequence[Client]
-    outside: Sequence[Client]
+    overlay_clients: Sequence[Client]
+    other_clients: Sequence[Client]
     observation: Observation
     witnesses: Collection[Name]
 
@@ -72,16 +72,22 @@ class Baseline:
     def take(cls, daemon: Daemon, clients: Sequence[Client]) -> Baseline:
         """Test what works now. Raises UserError if the agent doesn't answer."""
         own_address = daemon.get(NodeStatus).node.overlay_addr
-        inside = [client for client in clients if client.local == own_address]
-        outside = [client for client in clients if client not in inside]
-        observation = observe_baseline(daemon, outside)
+        overlay_clients = [client for client in clients if client.local == own_address]
+        other_clients = [client for client in clients if client not in overlay_clients]
+        observation = observe_baseline(daemon, other_clients)
 
         status = daemon.get(NodeStatus)
         candidates = choose_witnesses(status, MAX_WITNESSES)
-        for client in inside:
+        for client in overlay_clients:
             candidates += list_carriers(status, client.address)
         witnesses = list_answering(candidates, daemon)
-        return cls(node=status.node, inside=inside, outside=outside, observation=observation, witnesses=witnesses)
+        return cls(
+            node=status.node,
+            overlay_clients=overlay_clients,
+            other_clients=other_clients,
+            observation=observation,
+            witnesses=witnesses,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +113,12 @@ class IdentityTrial:
     approval: Approval | None = None
 
     def run(
-        self, text: str, other_units: Sequence[str] = (), mtu: int = 0, confirm: Callable[[], str] = lambda: ""
+        self, text: str, other_units: Sequence[str] = (), mtu: int = 0, find_extra_fault: Callable[[], str] = lambda: ""
     ) -> None:
         """Make `text` the settings and take the new identity, or undo both and raise CommandError.
 
-        `other_units` and `mtu` are as in `Trial.run`. `confirm` is the last test, and returns what has failed, or "".
+        `other_units` must start too. Unless `mtu` is 0, tunnels must carry packets of that size. `find_extra_fault` is
+        the caller's own test, which runs last. Like the other steps, it returns what has failed, or "" if nothing has.
         """
         start_guard(self.unit)
         ignore_signals()
@@ -121,7 +128,7 @@ class IdentityTrial:
         if not fault:
             fault = self._await_recovery(mtu)
         if not fault:
-            fault = confirm()
+            fault = find_extra_fault()
 
         if fault:
             remaining_fault = self._roll_back()
@@ -184,28 +191,31 @@ class IdentityTrial:
                 return "this node is not approved"
 
             address = status.node.overlay_addr
-            locked_out_clients = self._list_unserved(address)
+            locked_out_clients = self._list_locked_out_clients(address)
             if locked_out_clients:
                 return f"nothing listens on port {locked_out_clients[0].port} of {address}"
 
-            silent_peers = self._list_silent_witnesses(status)
-            if silent_peers:
-                return f"the tunnel to {abbreviate_list(silent_peers)} does not work"
+            lost_peers = self._list_lost_peers(status)
+            if lost_peers:
+                return f"the tunnel to {abbreviate_list(lost_peers)} does not work"
         except UserError:
             return "the agent does not answer"
 
-        # Only the clients outside the overlay address must keep their connections.
-        after = observe(self.daemon, before.outside, before.observation, mtu)
+        # Overlay clients only have to be able to reconnect, as tested above. The others must keep their connections.
+        after = observe(self.daemon, before.other_clients, before.observation, mtu)
         return find_regression(before.observation, after)
 
-    def _list_unserved(self, address: Address) -> list[Client]:
+    def _list_locked_out_clients(self, address: Address) -> list[Client]:
         """Return the clients of the old overlay address that couldn't connect again at `address`. A server that is
         bound to the old one, as sshd is with ListenAddress, doesn't follow."""
         if address == self.before.node.overlay_addr:
             return []
-        return [client for client in self.before.inside if client.port not in list_listening_ports(address)["tcp"]]
+        return [
+            client for client in self.before.overlay_clients if client.port not in list_listening_ports(address)["tcp"]
+        ]
 
-    def _list_silent_witnesses(self, status: NodeStatus) -> list[Name]:
+    def _list_lost_peers(self, status: NodeStatus) -> list[Name]:
+        """Return the peers that answered through their tunnels before the change, and don't now."""
         peers = (peer for peer in status.peers if peer.name in self.before.witnesses and peer.state == "alive")
         return sorted(set(self.before.witnesses) - list_answering(peers, self.daemon))
 
@@ -239,12 +249,8 @@ def check_is_free(daemon: Daemon, name: str, address: Address | None) -> None:
         if member.name == own_name or member.state == "revoked":
             continue
 
-        has_address = address is not None and member.overlay_addr == address
-        if member.name.raw.lower() == name.lower():
-            conflict = f"there already is a node called {member.name}"
-        elif has_address and member.token is None:  # a node that a token has admitted moves out of the way
-            conflict = f"{address} belongs to {member.name}"
-        else:
+        conflict = _describe_conflict(member, name, address)
+        if conflict is None:
             continue
 
         message = f"{conflict}; choose another"
@@ -252,6 +258,18 @@ def check_is_free(daemon: Daemon, name: str, address: Address | None) -> None:
             command = "revoke" if member.approved else "forget"
             message += f", or if that node is gone for good, {command} it first"
         raise CommandError(message)
+
+
+def _describe_conflict(member: ListedMember, name: str, address: Address | None) -> str | None:
+    """Return why `member` keeps this node from taking the name or the address, or None if it doesn't."""
+    if member.name.raw.lower() == name.lower():
+        return f"there already is a node called {member.name}"
+
+    has_address = address is not None and member.overlay_addr == address
+    would_move = member.token is not None  # a node that a token has admitted gives way, and takes another address
+    if has_address and not would_move:
+        return f"{address} belongs to {member.name}"
+    return None
 
 
 def retire_loser(file: SettingsFile) -> None:

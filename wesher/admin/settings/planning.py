@@ -117,14 +117,17 @@ def plan_changes(
     settings = read_settings(service, file)
 
     old_marked = list_marked(old_text)
-    new_marked = old_marked
-    if from_mesh_file is not None:
-        changes = {**add_resets(from_mesh_file, old_marked), **changes}
+    if from_mesh_file is None:
+        new_marked = old_marked
+        all_changes = changes
+    else:
         new_marked = [variable for variable, value in from_mesh_file.items() if value]
+        mesh_file_changes = add_resets(from_mesh_file, old_marked)  # also resets what the mesh file has dropped
+        all_changes = {**mesh_file_changes, **changes}
 
     if service is not None:
-        refuse_overridden(service, file, changes)
-    options = check_changes(settings.variables, changes)
+        refuse_overridden(service, file, all_changes)
+    options = check_changes(settings.variables, all_changes)
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
 
@@ -134,8 +137,8 @@ def plan_changes(
         service=service,
         settings=settings,
         options=options,
-        changes=_list_planned_changes(settings, changes, with_new_origin),
-        text=mark(apply_changes(old_text, changes), new_marked),
+        changes=_list_planned_changes(settings, all_changes, with_new_origin),
+        text=mark(apply_changes(old_text, all_changes), new_marked),
     )
 
 
@@ -232,10 +235,10 @@ def _read_state(settings: Settings) -> SavedState:
         return EMPTY_STATE
 
 
-def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
+def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, force: bool) -> Iterator[str]:
     """Yield warnings about what the new rules would do on the running node.
 
-    `cut_off` has the names and addresses whose connections the caller agrees to lose. Unless forced, raise
+    `may_cut_off` has the names and addresses whose connections the caller agrees to lose. Unless forced, raise
     CutsConnections if the rules forbid any other open connection, and UnknownConnections if the agent doesn't answer.
     """
     served_guests = read_guests(read_text(GUESTS_FILE))
@@ -256,12 +259,13 @@ def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force:
 
     connections = _OpenConnections(plan, daemon, overlay_addr, members, served_guests)
     if not force:
-        not_agreed = connections.describe_conflicts(ignored=cut_off)
+        not_agreed = connections.describe_conflicts(ignored=may_cut_off)
         if not_agreed:
             raise CutsConnections(
                 f"these rules would cut off open connections: {not_agreed}; allow them", ", or add --force"
             )
 
+    # The caller accepts the losses, by name or by force, but is still warned of all of them.
     forbidden = connections.describe_conflicts(ignored=())
     if forbidden:
         yield f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}"
@@ -282,19 +286,24 @@ class _OpenConnections:
         self._overlay_addr = overlay_addr
         self._members = members
 
-        clients = list_clients() + list_tracked_clients()
-        clients = [client for client in clients if client.address != overlay_addr]  # not from this node itself
-        self._clients = leave_out_former_guests(clients, plan.settings, plan.new_settings, overlay_addr)
+        all_clients = list_clients() + list_tracked_clients()
+        remote_clients = [client for client in all_clients if client.address != overlay_addr]
+        self._clients = leave_out_former_guests(remote_clients, plan.settings, plan.new_settings, overlay_addr)
         self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
 
-        # A guest from the mesh file only counts if the new settings still admit it.
-        admitted: dict[Address, str] = {guest.address: guest.name for guest in plan.options.guests}
-        self._guests = [guest for guest in served_guests if not guest.is_from_file or guest.address in admitted]
+        # Of the guests that this node serves, keep those added by hand, and those that the new settings admit.
+        admitted_addresses = {guest.address for guest in plan.options.guests}
+        self._own_guests = []
+        for guest in served_guests:
+            is_added_by_hand = not guest.is_from_file
+            if is_added_by_hand or guest.address in admitted_addresses:
+                self._own_guests.append(guest)
 
         self._names_by_address = {member.overlay_addr: member.name.raw for member in members}
-        for guest in self._guests:
-            self._names_by_address[guest.address] = guest.name
-        self._names_by_address.update(admitted.items())
+        for own_guest in self._own_guests:
+            self._names_by_address[own_guest.address] = own_guest.name
+        for admitted_guest in plan.options.guests:
+            self._names_by_address[admitted_guest.address] = admitted_guest.name
 
     def describe_conflicts(self, ignored: Collection[str]) -> str:
         """List the connections that the new rules forbid, except those whose source is `ignored`, by name or address.
@@ -304,7 +313,7 @@ class _OpenConnections:
         clients = [client for client in self._clients if not self._is_from(client, ignored)]
 
         from_mesh = describe_forbidden(rules, self._members, mesh_clients, self._options.guests)
-        from_own_guests = describe_forbidden_guests(rules, self._guests, clients, self._overlay_addr)
+        from_own_guests = describe_forbidden_guests(rules, self._own_guests, clients, self._overlay_addr)
         return ", ".join(from_mesh + from_own_guests)
 
     def _is_from(self, client: Client, sources: Collection[str]) -> bool:
