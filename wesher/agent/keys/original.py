@@ -123,10 +123,12 @@ class OriginalSearch:
             chain_before = self._ownership.chain
             answers = self._drop_outvoted(await self._ask(previous))
             answered_twice = answers.keys() & previous.keys()
-            if any(self._proves_life(ip, previous[ip], answers[ip]) for ip in answered_twice):
+            if any(self._proves_original_runs(ip, previous[ip], answers[ip]) for ip in answered_twice):
                 return True
 
             self._add_original_addresses(answers)
+
+            # Keep asking while there is a hint of an original, or this node has a new certificate to ask with.
             has_new_certificate = self._ownership.chain != chain_before
             if has_new_certificate or self._hints_at_original(answers):
                 give_up_at = monotonic() + patience_s
@@ -219,7 +221,7 @@ class OriginalSearch:
         certificate, so that only counts where the original would be."""
         return view.failure is TurnedAway.SAME_KEY and ip in self._original_addresses
 
-    def _proves_life(self, ip: Address, earlier: ViewQueryFinished, later: ViewQueryFinished) -> bool:
+    def _proves_original_runs(self, ip: Address, earlier: ViewQueryFinished, later: ViewQueryFinished) -> bool:
         """Return whether two successive answers from `ip` prove that the original is running: both come from the
         original itself, or the member there has received more traffic with this node's key in between."""
         if earlier.tunnel is None or later.tunnel is None:

@@ -84,12 +84,12 @@ class KeyRotation:
         self._history = history
 
         self._logged_keys = local_node.keys  # as of the last `_report_changes`
-        self._switch_deadline = monotonic() + MAX_SWITCH_DELAY_S  # until then, members may lack the primary key
+        self._switch_deadline = monotonic() + MAX_SWITCH_DELAY_S  # see `_choose_encryption_key`
         self._aged_at = monotonic()  # the last `_age_keys`
-        self._needed_keys_updated_at = -inf
-        self._needed_keys: list[bytes] = []  # fingerprints of the keys with which the known nodes last answered
+        self._needed_refreshed_at = -inf
+        self._needed_fingerprints: list[bytes] = []  # of the keys with which the known nodes last answered
         self._changed = asyncio.Event()
-        self._applying = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
 
     @property
     def problem(self) -> str:
@@ -196,7 +196,7 @@ class KeyRotation:
         if is_dry_run:
             keys = with_pending_key(self._local_node.keys)
         else:
-            keys = await self._save_and_apply(with_pending_key)
+            keys = await self._change_keys(with_pending_key)
         pending = keys.pending_key
         assert pending is not None  # noqa: S101 - with_pending_key installs one if there is none
 
@@ -225,7 +225,7 @@ class KeyRotation:
         if unexcused_names:
             raise CommandRefused(Fault.KEY_LACKING.encode(encode_names(unexcused_names, _MAX_LISTED_MEMBERS)))
 
-        await self._save_and_apply(lambda keys: cluster_keys.use_key(keys, key.fingerprint))
+        await self._change_keys(lambda keys: cluster_keys.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
     async def replace_keys(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -241,7 +241,7 @@ class KeyRotation:
             raise CommandRefused(Fault.BAD_REQUEST.encode())
 
         today = seconds_since_2020()
-        await self._save_and_apply(lambda keys: cluster_keys.replace_all_keys(keys, key, today))
+        await self._change_keys(lambda keys: cluster_keys.replace_all_keys(keys, key, today))
         return {"fingerprint": cluster_keys.fingerprint(key).hex()}
 
     def _require_no_owner(self) -> None:
@@ -271,28 +271,35 @@ class KeyRotation:
             self._local_node.keys = keys
             self._changed.set()
 
-    async def _save_and_apply(self, change: Callable[[ClusterKeys], ClusterKeys]) -> ClusterKeys:
-        """Apply a command's `change` and return the new keys. Raise CommandRefused if they can't be saved.
+    async def _change_keys(self, derive_keys: Callable[[ClusterKeys], ClusterKeys]) -> ClusterKeys:
+        """Replace the keys for a command, and return the new ones. `derive_keys` computes them from the current ones.
 
-        The change is applied again after the write, because members may have sent other keys in the meantime.
+        They are saved first. If that fails, raise CommandRefused, and keep the current keys.
         """
-        async with self._applying:
-            self._age_keys()
-            keys = change(self._local_node.keys)
-            if keys is not self._local_node.keys:
-                is_saved = await self._local_node.save(keys)
-                if not is_saved:
-                    raise CommandRefused(Fault.KEY_NOT_SAVED.encode())
+        await self._save_in_advance(derive_keys)
 
+        # Members may have sent other keys during the write, so derive the new keys again from those held now.
         self._age_keys()
-        self._set_keys(change(self._local_node.keys))
-        keys = self._local_node.keys
+        self._set_keys(derive_keys(self._local_node.keys))
+        new_keys = self._local_node.keys
         await self._apply()
-        return keys
+        return new_keys
+
+    async def _save_in_advance(self, derive_keys: Callable[[ClusterKeys], ClusterKeys]) -> None:
+        """Save the keys that `derive_keys` returns, without using them yet. Raise CommandRefused if the write fails."""
+        async with self._save_lock:
+            self._age_keys()
+            new_keys = derive_keys(self._local_node.keys)
+            if new_keys is self._local_node.keys:
+                return
+
+            is_saved = await self._local_node.save(new_keys)
+            if not is_saved:
+                raise CommandRefused(Fault.KEY_NOT_SAVED.encode())
 
     async def _apply(self) -> bool:
         """Bring the state file, gossip and the metadata in line with the keys. Return False if the write fails."""
-        async with self._applying:
+        async with self._save_lock:
             self._age_keys()
             keys = self._local_node.keys
             if keys.primary.key != self._logged_keys.primary.key:
@@ -304,20 +311,20 @@ class KeyRotation:
     def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
         """Return the key to encrypt with: the primary key, or the one that a lagging member last answered with.
 
-        A live member lags if it lacks the primary key, which happens if a new key was sent to this node alone. It
-        wouldn't understand this node with that key. Go nodes never get a new key, so they always count as lagging.
-        Other members count for at most MAX_SWITCH_DELAY_S, because a hostile member can invent nodes that never get it.
+        A live member lags if it lacks the primary key, and so couldn't decrypt with it. That happens if a new key was
+        sent to this node alone. This node waits at most MAX_SWITCH_DELAY_S for such members, because a hostile member
+        can invent nodes that never get the key. Go nodes never get a new key, so they count as lagging without a limit.
         """
-        is_primary_new = monotonic() < self._switch_deadline
+        may_still_wait = monotonic() < self._switch_deadline
         holders = self._find_key_holders()
         live_names = {member.name for member in self._node.members() if member.is_live}
         lagging_names = live_names.intersection(holders.go_nodes)
-        if is_primary_new:
+        if may_still_wait:
             lagging_names.update(holders.get_members_without(keys.primary.fingerprint))
 
-        needed_fingerprints = {node.working_key for node in self._known_nodes.nodes if node.name in lagging_names}
+        lagging_fingerprints = {node.working_key for node in self._known_nodes.nodes if node.name in lagging_names}
         for key in keys.held:
-            if key.fingerprint in needed_fingerprints:
+            if key.fingerprint in lagging_fingerprints:
                 return key.key
         return keys.primary.key
 
@@ -333,23 +340,23 @@ class KeyRotation:
         """Return whether `key` is the primary key, or is about to expire while a missing member needs it."""
         if key.seconds_left is None:
             return True
-        return key.seconds_left <= MIN_GRACE_S and key.fingerprint in self._needed_keys
+        return key.seconds_left <= MIN_GRACE_S and key.fingerprint in self._needed_fingerprints
 
     def _age_keys(self) -> None:
         """Deduct the elapsed time from each key, and drop those that have expired, which wakes `run`.
 
-        A key doesn't expire while a missing member needs it. So if any key can expire, `_needed_keys` is updated first,
-        at most once per MIN_APPLY_INTERVAL_S.
+        A key is *needed*, and doesn't expire, while it is the one with which a known node last answered. That node may
+        be absent, and lack the newer keys. The list of needed keys is refreshed at most once per MIN_APPLY_INTERVAL_S.
         """
         now = monotonic()
         before = self._local_node.keys
         can_key_expire = before.seconds_until_next_drop is not None
-        if can_key_expire and now >= self._needed_keys_updated_at + MIN_APPLY_INTERVAL_S:
-            self._needed_keys_updated_at = now
+        if can_key_expire and now >= self._needed_refreshed_at + MIN_APPLY_INTERVAL_S:
+            self._needed_refreshed_at = now
             self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
-            self._needed_keys = self._known_nodes.get_needed_keys()
+            self._needed_fingerprints = self._known_nodes.get_needed_keys()
 
-        self._local_node.keys = cluster_keys.advance_time(before, now - self._aged_at, self._needed_keys)
+        self._local_node.keys = cluster_keys.advance_time(before, now - self._aged_at, self._needed_fingerprints)
         self._aged_at = now
         if len(self._local_node.keys.held) != len(before.held):
             self._changed.set()

@@ -278,7 +278,7 @@ class StatementExchange:
         unknown = self._select_unknown(statements)
         shuffled = self._rng.sample(unknown, len(unknown))
         if self._ownership.merge(shuffled):
-            self._on_merged(unknown, MAX_NEWS)
+            self._on_merged(unknown, is_from_command=False)
 
     async def add_statements(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Add statements that a command has signed, and return once this node has applied them.
@@ -301,7 +301,7 @@ class StatementExchange:
 
         unknown = self._select_unknown(statements)
         if self._ownership.merge_local(statements):
-            self._on_merged(unknown, len(unknown))  # nobody else has them yet
+            self._on_merged(unknown, is_from_command=True)
         await self._apply()
         return {}
 
@@ -314,15 +314,18 @@ class StatementExchange:
     def _select_unknown(self, statements: Iterable[SignedStatement]) -> list[SignedStatement]:
         return [signed for signed in statements if not self._ownership.has_statement(signed)]
 
-    def _on_merged(self, candidates: Sequence[SignedStatement], max_news: int) -> None:
+    def _on_merged(self, candidates: Sequence[SignedStatement], *, is_from_command: bool) -> None:
         """Gossip and report the `candidates` that the merge has accepted, and wake `run` to apply them.
 
-        More than `max_news` of them mean that this node is just catching up, so it neither gossips them nor reports
-        approvals. Revoked members are always reported, and evicted at once, before gossip can tell them anything else.
+        A command's statements are always news, because nobody else has them yet. So are up to MAX_NEWS from another
+        node. More mean that this node is just catching up, so it neither gossips them nor reports approvals.
+
+        Revoked members are always reported, and evicted at once, before gossip can tell them anything else.
         """
         new_statements = [signed for signed in candidates if self._ownership.has_statement(signed)]
         decoded = [read_statement(signed) for signed in new_statements]
-        if len(new_statements) <= max_news:
+        is_news = is_from_command or len(new_statements) <= MAX_NEWS
+        if is_news:
             self._node.broadcast_statements(new_statements)
             self._report_approvals(statement for statement in decoded if isinstance(statement, Certificate))
 
@@ -358,7 +361,10 @@ class StatementExchange:
 
         Between statements, regularly check for expired tokens, and retry revocations that the helper couldn't store.
         """
-        while self._ownership.has_owner:
+        if not self._ownership.has_owner:
+            return
+
+        while True:
             self._changed.clear()
             await self._apply()
 
