@@ -213,7 +213,7 @@ SETS: Final = {
         tests=("tests/unit/agent/mesh/paths", "tests/unit/agent/mesh/traversal"),
         excuses={
             "leave_narrow_path: not is_hidden and * -> not is_hidden": "the other case has returned by then",
-            "leave_narrow_path: current is None * -> tunnel.is_in_doubt or *": "a missing endpoint counts as wide",
+            "leave_narrow_path: current is None or * -> tunnel.is_in_doubt": "a missing endpoint counts as wide",
             "is_settled: * -> *is_stale or tunnel.path.is_tcp *": "`_find_actual_path` never returns a punched path",
             "is_settled: * -> *is_tcp or tunnel.has_inherited_carrier *": "a path that is being left is unusable",
             "is_settled: * -> *inf) or _has_peer_punched*": "`update_tunnel` has just adopted such a carrier",

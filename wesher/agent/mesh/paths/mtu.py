@@ -136,7 +136,7 @@ class Watch:
     tested_at: float = -inf
     is_urgent: bool = False
     _narrow_since: float = inf
-    _has_evidence: bool = False
+    _has_result: bool = False
     _tx_bytes: int = 0
 
     def observe(self, tx_bytes: int, gossip_bytes: int, mtu: int) -> None:
@@ -154,7 +154,7 @@ class Watch:
         if is_wide and not is_in_doubt:
             return False
 
-        interval_s = MIN_RETEST_S if is_wide and self._has_evidence else RETEST_S
+        interval_s = MIN_RETEST_S if is_wide and self._has_result else RETEST_S
         if now < self.tested_at + interval_s:
             return False
         self.is_urgent = True
@@ -185,16 +185,16 @@ class Watch:
         return Measurement(mtu, self.width)
 
     def finish(self, width: float | None, endpoint: Address | None, now: float) -> bool:
-        """Record the result of a test, and return whether it says something about the tunnel's current `endpoint`. It
-        doesn't if the tunnel has moved during the test, or if `width` is None because the test had no result.
+        """Record the `width` that a test has measured, or None if it had no result. Return whether there is a result
+        that is valid for `endpoint`, which the tunnel uses now.
 
-        `settled`, the width to report, only takes a narrow result once the path has been narrow for SETTLED_S."""
-        if endpoint != self.endpoint:
+        A wide path is reported (in `settled`) at once, and a narrow one after it has been narrow for SETTLED_S."""
+        if endpoint != self.endpoint:  # the tunnel has moved during the test
             self.endpoint = None  # makes the next test due at once
             return False
 
-        self._has_evidence = width is not None
-        self.width = width or WIDE
+        self._has_result = width is not None
+        self.width = width or WIDE  # without a result, the path counts as wide
         if self.width == WIDE:
             self._narrow_since = inf
             self.settled = WIDE
@@ -202,7 +202,7 @@ class Watch:
             self._narrow_since = min(self._narrow_since, now)
             if now >= self._narrow_since + SETTLED_S:
                 self.settled = self.width
-        return self._has_evidence
+        return self._has_result
 
 
 class _Mark(NamedTuple):

@@ -134,7 +134,7 @@ class Paths:
         reopenable = []
         for peer in peers:
             reach = self.get_reach(peer.public_key)
-            can_open = is_hidden or reach.advertised  # a public node leaves the opening to a hidden peer
+            can_open = is_hidden or reach.advertised  # this node is hidden, or the peer is public
             if can_open and not reach.is_go_node:
                 reopenable.append(peer)
 
@@ -234,7 +234,7 @@ class Paths:
         has_work = False
         keys_to_test = []
         for key, tunnel in self._tunnels.items():
-            # This loop is hot, so skip an idle tunnel if its status is still the object that was read last time.
+            # This loop is hot. Skip a tunnel that was idle (see below) if its status is still the very same object.
             status = status_by_key.get(key)
             if status is not None and status is tunnel.idle_status and key not in unskippable_keys:
                 continue
@@ -257,6 +257,8 @@ class Paths:
                 self._unsettled.add(key)
             if tunnel.has_timer:
                 self._timed.add(key)
+
+            # A tunnel is idle if reading the same status again would change nothing.
             is_idle = tunnel.silence.verdict is Verdict.WORKS and tunnel.narrow.is_empty
             tunnel.idle_status = status if is_idle else None
         return has_work, keys_to_test
@@ -277,7 +279,7 @@ class Paths:
         peers     the peers that are new or have changed in any way, or all of them if `is_hidden` has changed
         reach     what gossip knows about the paths to each of `peers`, by name
         relays    those of `peers` that relay
-        gone      the public keys that no longer have a peer, unless it is among `peers`
+        gone      the public keys of the peers to remove; a key that is also in `peers` stays
         """
         relay_by_key = {relay.public_key: relay for relay in relays}
         changed = {}
@@ -285,28 +287,29 @@ class Paths:
             changed[peer.public_key] = _Wanted(peer, reach[peer.name], relay_by_key.get(peer.public_key))
         former_addresses, new_addresses = self._update_wanted(changed, gone)
 
-        # Collect the tunnels to look at.
-        keys = {*changed, *self._open_at, *self._unsettled, *self._list_due(now)}
+        # Collect the public keys of the tunnels that the rules may change.
+        keys_to_update = {*changed, *self._open_at, *self._unsettled, *self._list_due(now)}
         added_or_removed_addresses = former_addresses ^ new_addresses
-        keys.update(self._list_sending_to(added_or_removed_addresses))
-        keys = self._delay_openings(keys, now, is_hidden=is_hidden)
+        keys_to_update.update(self._list_sending_to(added_or_removed_addresses))
+        keys_to_update = self._delay_openings(keys_to_update, now, is_hidden=is_hidden)
 
         # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
-        former_relay_paths = self._withdraw_relays(keys, former_addresses)
-        relay_keys = {key for key in keys if self._can_relay(key)}
-        relay_paths = self._update_relays(relay_keys, keys, now, is_hidden=is_hidden)
+        former_relay_paths = self._withdraw_relays(keys_to_update, former_addresses)
+        relay_keys = {key for key in keys_to_update if self._can_relay(key)}
+        relay_paths = self._update_relays(relay_keys, keys_to_update, now, is_hidden=is_hidden)
 
         usable_relays = Relays(self._relays, self._rank)
         around = Surroundings(usable_relays, self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
-        keys.update(self._wake_for_relay_changes(former_relay_paths, relay_paths, around, now))
-        for key in keys - relay_keys:
+        keys_to_update.update(self._wake_for_relay_changes(former_relay_paths, relay_paths, around, now))
+        for key in keys_to_update - relay_keys:
             self._update_tunnel(key, around, now)
 
-        self._unsettled = {key for key in keys if not self._is_settled(key, around)}
-        self._unapplied |= keys
-        self._timed |= keys  # `on_applied` removes those that have no timer
+        # Note which of these tunnels the next `choose`, `on_applied` and `observe` must look at.
+        self._unsettled = {key for key in keys_to_update if not self._is_settled(key, around)}
+        self._unapplied |= keys_to_update
+        self._timed |= keys_to_update  # `on_applied` removes those that have no timer
 
-        updated_peers = [self._with_current_path(self._wanted[key].peer) for key in keys]
+        updated_peers = [self._with_current_path(self._wanted[key].peer) for key in keys_to_update]
         return sorted(updated_peers, key=lambda peer: peer.name)
 
     def list_relay_clients(self, peers: Iterable[Peer]) -> list[Peer]:
@@ -354,10 +357,11 @@ class Paths:
         self._overlay |= new_addresses
         self._former_overlay = (self._former_overlay | former_addresses) - self._overlay
 
-        for key in self._tunnels.keys() - self._wanted.keys():  # which includes adopted ones that nobody wants
+        unwanted_keys = self._tunnels.keys() - self._wanted.keys()  # includes tunnels left by an earlier agent
+        for key in unwanted_keys:
             del self._tunnels[key]
-            for keys in (self._unsettled, self._timed, self._unapplied):
-                keys.discard(key)
+            for key_set in (self._unsettled, self._timed, self._unapplied):
+                key_set.discard(key)
         return former_addresses, new_addresses
 
     def _delay_openings(self, keys: Collection[bytes], now: float, *, is_hidden: bool) -> set[bytes]:
@@ -381,11 +385,12 @@ class Paths:
         return paths
 
     def _update_relays(
-        self, relay_keys: Collection[bytes], keys: Iterable[bytes], now: float, *, is_hidden: bool
+        self, relay_keys: Collection[bytes], keys_to_update: Iterable[bytes], now: float, *, is_hidden: bool
     ) -> set[Path]:
-        """Update the tunnels to the relays with `relay_keys`, and move any tunnel among `keys` off a narrow path (one
-        that drops full-sized packets). Add the relays that end up on a direct path to `_relays`, and return the paths
-        through them."""
+        """Update the tunnels with `relay_keys`, add the relays that end up on a direct path to `_relays`, and return
+        the paths through those relays.
+
+        In between, move any tunnel among `keys_to_update` off a narrow path (one that drops full-sized packets)."""
         without_relays = Surroundings(Relays(), self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
         relays = []
         for key in relay_keys:
@@ -395,9 +400,10 @@ class Paths:
                 self._relays[relay.path.endpoint] = relay
                 relays.append(relay)
 
-        # This step chooses among `_relays`, so they had to be added first. But it may also move a relay's own tunnel,
-        # so only afterwards is it clear which relays are direct.
-        self._leave_narrow_paths(keys, now, is_hidden=is_hidden)
+        # A narrow tunnel may move to one of `_relays`, so they had to be added before this call.
+        self._leave_narrow_paths(keys_to_update, now, is_hidden=is_hidden)
+
+        # That call may also have moved a relay's own tunnel, so it is only clear now which relays are direct.
         for relay in relays:
             if not self._tunnels[relay.public_key].path.is_direct:
                 del self._relays[relay.path.endpoint]
@@ -412,25 +418,25 @@ class Paths:
     def _wake_for_relay_changes(
         self, former_paths: set[Path], paths: set[Path], around: Surroundings, now: float
     ) -> list[bytes]:
-        """Let waiting tunnels try any new relays, and return the keys of the tunnels that need a look because relays
-        have come or gone. `former_paths` and `paths` are the relayed paths before and after that change."""
+        """Let waiting tunnels try any new relays, and return the keys of the tunnels to update because relays have come
+        or gone. `former_paths` lead through the relays that were withdrawn, and `paths` through those added since."""
         lost_addresses = {path.endpoint for path in former_paths - paths}
-        keys = self._list_sending_to(lost_addresses)
+        affected_keys = self._list_sending_to(lost_addresses)
 
         # Tunnels that have run out of paths needn't wait any longer once there is a new relay.
         new_relays = [self._relays[path.endpoint] for path in paths - former_paths]
         if new_relays:
             for tunnel in self._tunnels.values():
                 tunnel.rests_until = -inf
-            keys += self._list_due(now)
+            affected_keys += self._list_due(now)
 
         # If a new relay is reached over TCP, handshakes may have been lost before that connection was up. Repeat them.
         if any(self._tunnels[relay.public_key].path.is_tcp for relay in new_relays):
             for key, tunnel in self._tunnels.items():
                 is_reopened = reopen_if_waiting(tunnel, around)
                 if is_reopened:
-                    keys.append(key)
-        return keys
+                    affected_keys.append(key)
+        return affected_keys
 
     def _list_due(self, now: float) -> list[bytes]:
         return [key for key in self._timed if self._tunnels[key].is_due(now)]

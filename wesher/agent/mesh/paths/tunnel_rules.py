@@ -78,7 +78,7 @@ class Tunnel:
     endpoint, port       what WireGuard uses, as far as is known
     session_relay        the relay that a punched path can return to without a new session
     is_punch_over        its punched path has been given up, and is to be left
-    failed               the paths tried since the last packet arrived
+    tried_paths          the paths tried since the last packet arrived
     retry_at             when it may try a better path again
     rests_until          when it may try its paths again, after all of them have failed
     leaves_at            when it gives up a path that can no longer be used
@@ -99,7 +99,7 @@ class Tunnel:
     is_punch_over: bool = False
     has_needed_tcp: bool = False  # the last path that worked was a carrier
     has_tried_tcp: bool = False  # in vain, since a direct path last worked
-    failed: set[Path] = field(default_factory=set)
+    tried_paths: set[Path] = field(default_factory=set)
     narrow: NarrowPaths = field(default_factory=NarrowPaths)
     retry_at: float = -inf
     retry_delay_s: float = FIRST_RETRY_DELAY_S
@@ -123,29 +123,28 @@ class Tunnel:
         if self.reach.prefers_tcp:
             return bool(self.path.relay_port)
 
-        working = self.reach.working
+        working = self.reach.working  # the address at which the peer answers gossip
         if working is None:
             return False
         if working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp:
             return False  # that address drops full-sized packets
 
-        # A malicious member can name an address of its own as the peer's, and forward only gossip from there. So a
-        # proven path is kept, unless the working address is a local one, or the path uses a relay or TCP.
-        is_local = working != self.reach.advertised and is_private(working)
-        if self.is_proven and not (is_local or self.path.relay_port or self.path.is_tcp):
+        # A malicious member can name an address of its own as the peer's, and forward only gossip from there. So keep a
+        # proven path that uses neither a relay nor TCP. Only a local address of the peer may replace such a path.
+        is_local_address = working != self.reach.advertised and is_private(working)
+        if self.is_proven and not self.path.relay_port and not self.path.is_tcp and not is_local_address:
             return False
 
-        # The working address beats any path that isn't UDP to one of the peer's addresses. Otherwise, order decides.
         addresses = self.reach.addresses  # the best first
-        is_ranked = self.path.is_direct and self.path.first_hop in addresses
-        if not is_ranked:
-            return True
+        is_udp_to_known_address = self.path.is_direct and self.path.first_hop in addresses
+        if not is_udp_to_known_address:
+            return True  # the working address beats every other kind of path
         return addresses.index(working) < addresses.index(self.path.endpoint)
 
     @property
     def is_in_doubt(self) -> bool:
         """Whether the tunnel is silent, or a path has failed since the last packet arrived."""
-        return bool(self.failed) or self.silence.verdict is Verdict.SILENT
+        return bool(self.tried_paths) or self.silence.verdict is Verdict.SILENT
 
     @property
     def can_be_reset(self) -> bool:
@@ -183,7 +182,7 @@ class Tunnel:
 
     def on_working(self) -> None:
         """Forget the failed paths, and reset the retry backoff if this is the best path."""
-        self.failed.clear()
+        self.tried_paths.clear()
         self.rests_until = -inf
         self.left_path = None
         self.is_stale = False
@@ -211,7 +210,7 @@ class Tunnel:
 
     def needs_better_path(self, now: float) -> bool:
         is_due = now >= self.retry_at or (self.reach.prefers_tcp and not self.has_tried_tcp)
-        return self.has_better_path and is_due and not self.failed
+        return self.has_better_path and is_due and not self.tried_paths
 
     def move(self, path: Path, *, is_reset: bool, patience_s: float = PATIENCE_S) -> None:
         """Switch to `path`. If that resets the session, a handshake is expected within `patience_s`."""
@@ -241,11 +240,12 @@ class Tunnel:
         self.retry_delay_s = min(2 * self.retry_delay_s, MAX_RETRY_DELAY_S)
 
     def observe(self, status: PeerStatus, removed_relays: Collection[Address], now: float) -> bool:
-        """Update the verdict and the endpoint from a reading. Return whether the peer must be sent a test packet."""
+        """Update the verdict and the endpoint from WireGuard's `status`. Return whether the peer must be sent a test
+        packet. `removed_relays` are the overlay addresses of former peers, which lead nowhere as an endpoint."""
         self.narrow.expire(now)
         if self.endpoint != status.endpoint:
             self.has_moved_in_test = self.silence.is_testing
-            self.narrow.leaves_at = inf
+            self.narrow.leaves_at = inf  # any plan to leave a narrow path was about the former endpoint
 
         needs_test = self.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now)
         if status.endpoint is None or (removed_relays and status.endpoint in removed_relays):
@@ -290,7 +290,8 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
     """Apply all the rules to a tunnel. First follow the peer, if it has moved the tunnel to another path. Then switch
     paths or reset the session if the tunnel is silent, has failed a test, has a better path, or has lost its path.
 
-    `reach` is what gossip knows now, and `delay_s` how long the peer gets to act first."""
+    `reach` is what gossip knows now, and `delay_s` how long the peer gets to act first. Gossip has *news* if the peer
+    has become live, or if the address at which it answers has appeared, changed or gone."""
     is_peer_back = reach.is_live and not tunnel.reach.is_live
     has_news = is_peer_back or (reach.is_live and reach.working != tunnel.reach.working)
     tunnel.reach = reach
@@ -313,8 +314,8 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
     watched_path = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
     _follow_peer(tunnel, around, delay_s, now, has_news=has_news)
 
-    has_new_address = has_news and reach.working is not None
-    if tunnel.is_in_doubt and (is_peer_back or has_new_address):
+    has_good_news = is_peer_back or (has_news and reach.working is not None)  # it is back, or at a new address
+    if tunnel.is_in_doubt and has_good_news:
         _start_over(tunnel, around)
     else:
         _change_path_or_session_if_due(tunnel, watched_path, around, now)
@@ -359,11 +360,13 @@ def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: 
     tunnel.narrow.leaves_at = inf
     reach = tunnel.reach
     current = tunnel.endpoint
-    if current is None or tunnel.is_in_doubt or (reach.advertised is None and not is_hidden):
+    if current is None or tunnel.is_in_doubt:
+        return
+    if reach.advertised is None and not is_hidden:  # the peer is hidden and this node is public
         return
 
-    # A tunnel between public nodes may carry relayed tunnels, which are cut off whenever it tries a relay itself. Such
-    # a tunnel is therefore patient: it repeats its search less often.
+    # A tunnel between public nodes may carry relayed tunnels, which are cut off whenever it tries a relay itself. To
+    # make that rare, `is_patient` has such a tunnel search for a wider path less often.
     may_carry_others = not is_hidden and reach.advertised is not None
     path_by_endpoint = _find_alternative_paths(reach, relays)
     best_endpoint = tunnel.narrow.choose(current, path_by_endpoint, now, is_patient=may_carry_others)
@@ -444,13 +447,15 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
     tunnel.is_punch_over = False
 
     # A punched path is watched elsewhere (traversal/liveness.py), so silence doesn't count against it here.
-    tunnel.failed.clear()
+    tunnel.tried_paths.clear()
     tunnel.rests_until = -inf
     if tunnel.silence.verdict is not Verdict.WORKS:
         tunnel.silence.stop()
 
     former_relay_path = relays.find_path(tunnel.session_relay)  # can take the tunnel back without a new session
+    # A hidden node needs the punched path if gossip offers no direct one, or if the path counts for more than gossip.
     is_needed = is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)
+
     if tunnel.has_better_path:
         _move_to_better_path(tunnel, now)
     elif is_given_up and former_relay_path is not None:
@@ -459,11 +464,12 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
         path = choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True)
         tunnel.move(path, is_reset=True)
     elif is_given_up and tunnel.session_relay is not None:
-        # There is no relay left, and the session is still the relay's, so the punched endpoint has never answered. Drop
-        # it, because it may be a stranger's. One that has worked is kept, as the best remaining hope.
+        # There is no relay left to move to. The session still dates from the relay, which means that the punched
+        # endpoint has never answered. Drop that endpoint, because it may be a stranger's.
         tunnel.path = LEARNED_PATH
         tunnel.endpoint = None
         tunnel.is_reset = True
+    # Otherwise the tunnel stays, even on a path that was given up: that path has worked, and no relay is left.
 
 
 def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: float, *, has_news: bool) -> None:
@@ -475,13 +481,15 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
     if is_usable:
         tunnel.leaves_at = inf
     else:
-        # Leave at once, except from a relay. Both ends hear of its death at the same moment, so one waits `delay_s`.
-        leaves_at = now + delay_s if tunnel.endpoint in around.overlay else now
+        # Both ends hear at the same moment that a relay is gone, so one of them lets the other act first.
+        is_relay_gone = tunnel.endpoint in around.overlay
+        leaves_at = now + delay_s if is_relay_gone else now
         tunnel.leaves_at = min(tunnel.leaves_at, leaves_at)
 
     # A peer that moves to a relay has usually found the direct path dead, so postpone the next try of that path.
-    # But if this node is hidden, the peer may just have restarted and lost our endpoint. Only a direct handshake tells
-    # the two cases apart, and if the peer moved while our test packet was unanswered, we haven't tried one yet.
+    # There are two exceptions. One is that gossip has news about the peer. The other concerns a hidden node, whose peer
+    # may just have restarted and lost its endpoint. Only a direct handshake can show that, and this node hasn't tried
+    # one yet if the peer moved while a test packet was unanswered.
     has_moved_to_relay = was_direct and tunnel.path.relay_port
     is_direct_path_untried = around.is_hidden and tunnel.has_moved_in_test
     if has_moved_to_relay and not has_news and not is_direct_path_untried:
@@ -489,8 +497,8 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
 
 
 def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]:
-    """Return the path that WireGuard really uses, and whether the tunnel may stay on it. It differs from `tunnel.path`
-    if the peer has moved the tunnel."""
+    """Return the path that WireGuard really uses, and whether the tunnel may stay on it. That path differs from
+    `tunnel.path`, the one on record, if the peer has moved the tunnel."""
     endpoint = tunnel.endpoint
     path = tunnel.path
     reach = tunnel.reach
@@ -507,8 +515,8 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
         is_usable = tunnel.is_proven or path.endpoint in reach.tcp_addresses
         return path, is_usable
 
-    # This node hasn't chosen a direct path over UDP, so any endpoint that WireGuard has comes from the peer. Keep
-    # it if it works, or if the peer is hidden and so advertises no address to try instead.
+    # The path on record is a carrier, a relay or a punched one, or there is none. So any other endpoint comes from the
+    # peer. Keep that endpoint if it works, or if the peer is hidden and so advertises no address to try instead.
     if path.is_tcp or not path.is_direct:
         is_usable = reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
         if endpoint is not None and endpoint in (reach.working, reach.advertised):
@@ -522,7 +530,7 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
 
 def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
     """Treat the tunnel as new, because it is stale, or gossip hears from the peer again."""
-    tunnel.failed.clear()
+    tunnel.tried_paths.clear()
     tunnel.silence.stop()
     path = choose_first_path(tunnel.reach, around.relays, is_hidden=around.is_hidden, is_opener=True)
     carriers = _list_favoured_carriers(tunnel)
@@ -533,21 +541,27 @@ def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
 
 def _try_next_path(tunnel: Tunnel, silent_path: Path, relays: Relays, now: float) -> None:
     """Move a tunnel off the `silent_path`. When all paths have failed, wait on the first one before starting over."""
-    if tunnel.path.is_direct and not tunnel.failed:  # a direct path is the first to fail, so don't return to it soon
+    is_first_failure = not tunnel.tried_paths
+    if tunnel.path.is_direct and is_first_failure:  # don't return to the direct path soon
         tunnel.postpone_retry(now)
-    tunnel.failed.add(silent_path)
+    tunnel.tried_paths.add(silent_path)
 
     paths = _list_fallback_paths(tunnel, silent_path, relays)
-    untried_paths = [path for path in paths if path not in tunnel.failed]
+    untried_paths = [path for path in paths if path not in tunnel.tried_paths]
     if untried_paths:
         tunnel.move(untried_paths[0], is_reset=True)
         # Mark the new path as tried right away. A handshake from the peer may pull WireGuard off it before it fails.
-        tunnel.failed.add(tunnel.path)
+        tunnel.tried_paths.add(tunnel.path)
         return
 
+    _wait_on_first_path(tunnel, paths, relays, now)
+
+
+def _wait_on_first_path(tunnel: Tunnel, paths: list[Path], relays: Relays, now: float) -> None:
+    """Return to the first of the `paths`, all of which have failed, and wait there before trying them all again."""
     if paths:
         tunnel.move(paths[0], is_reset=True)
-    tunnel.failed.clear()
+    tunnel.tried_paths.clear()
 
     # Gossip ends the wait early if UDP works again. It can't notice a new network that lets out only TCP, though, so
     # the wait is short if TCP may be the only option.
@@ -576,14 +590,16 @@ def _move_to_better_path(tunnel: Tunnel, now: float) -> None:
     """Move to the better path that `has_better_path` has found, and have it tested. In case it fails, also postpone the
     next such move."""
     working_address = tunnel.reach.working
+    # Without a working address, the peer doesn't answer over UDP, so the better path is a TCP connection.
     better_path = list_carriers(tunnel.reach)[0] if working_address is None else Path(working_address)
+
     was_indirect = bool(tunnel.path.relay_port) or tunnel.path.is_tcp
     was_working = tunnel.silence.verdict is Verdict.WORKS
 
     tunnel.postpone_retry(now)
     tunnel.left_path = tunnel.path
     if was_indirect:
-        tunnel.failed.add(better_path)  # counts as failed until a reply arrives
+        tunnel.tried_paths.add(better_path)  # keeps the tunnel in doubt until a reply arrives
 
     # A working direct session is kept. One through a relay or a carrier is reset, because a late packet from there
     # would pull WireGuard back.
@@ -613,7 +629,7 @@ def _reset_after_failed_test(tunnel: Tunnel) -> None:
 
 def _list_favoured_carriers(tunnel: Tunnel) -> list[Path]:
     """Return the paths over TCP if they are to come first, because nothing suggests that UDP works again."""
-    is_udp_untried = tunnel.reach.working is not None and Path(tunnel.reach.working) not in tunnel.failed
+    is_udp_untried = tunnel.reach.working is not None and Path(tunnel.reach.working) not in tunnel.tried_paths
     if tunnel.has_needed_tcp and not is_udp_untried:
         return list_carriers(tunnel.reach)
     return []

@@ -202,8 +202,10 @@ class Silence:
         if received_bytes and not last_handshake:  # the peer's initiation has arrived, so a session must follow
             self._confirmation_due_at = now + self._get_confirmation_wait()
 
-        # Whatever has arrived is a reply, unless it is just the peer's own initiations, which show by their size.
-        has_received = rx_bytes and received_bytes  # a counter that has dropped to 0 has only been reset
+        # Something has arrived if the counter has changed, unless it is now 0, which means that it was reset.
+        has_received = rx_bytes and received_bytes
+
+        # What has arrived is a reply, unless it is just the peer's own initiations, which are recognised by their size.
         has_reply = has_received and (has_new_handshake or received_bytes not in _INITIATIONS_BYTES)
         if has_reply:
             self.verdict = Verdict.WORKS
