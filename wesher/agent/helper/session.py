@@ -71,7 +71,7 @@ async def _set_own_address(
     """Take the address set by `--address`, or else a derived one, and return it with this node's claim to it. Raises
     SessionError if the helper refuses that address, or all the derived ones."""
     is_fixed = pinned.address is not None
-    claim = restore_address_claim(saved, pinned.node_name, seconds_since_2020(), pinned=is_fixed)
+    claim = restore_address_claim(saved, pinned.node_name, seconds_since_2020(), is_fixed=is_fixed)
     if not is_fixed:
         return await _set_derived_address(config, helper, pinned, claim)
 

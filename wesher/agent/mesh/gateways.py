@@ -115,7 +115,7 @@ class GatewayLiveness:
         for name, is_alive in alive.items():
             opinion = self._opinions.get(name)
             if opinion is None:
-                opinion = _Opinion(now, is_alive=is_alive is None or is_alive)
+                opinion = _Opinion(now, is_alive=is_alive is None or is_alive)  # unknown counts as alive
             opinions[name] = opinion
 
             if is_alive is not None and is_alive is not opinion.is_alive_in_gossip:

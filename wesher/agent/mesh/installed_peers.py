@@ -105,7 +105,7 @@ class InstalledPeers:
         for peer in wanted:
             key = peer.public_key
             is_installed = key in self.active or key in self._unconfirmed
-            if is_installed and _is_stranded(peer, statuses.get(key), leaving_addresses):
+            if is_installed and _is_astray(peer, statuses.get(key), leaving_addresses):
                 self._in_doubt.add(key)
                 self._without_endpoint.add(key)
 
@@ -210,7 +210,7 @@ class InstalledPeers:
             dead_endpoints = lost_addresses
             if key in self._former_endpoints:
                 dead_endpoints = lost_addresses | {self._former_endpoints[key]}
-            if _is_stranded(peer, status, dead_endpoints):
+            if _is_astray(peer, status, dead_endpoints):
                 audit.astray.add(key)
 
     def _moves_to_direct_address(self, peer: Peer) -> bool:
@@ -237,7 +237,7 @@ def _differs(before: Peer | None, peer: Peer) -> bool:
     return before is not peer and before != peer  # an unchanged peer is usually the same object
 
 
-def _is_stranded(peer: Peer, status: PeerStatus | None, dead_endpoints: Collection[Address]) -> bool:
+def _is_astray(peer: Peer, status: PeerStatus | None, dead_endpoints: Collection[Address]) -> bool:
     """Return whether we know an endpoint for `peer`, while WireGuard has none or one of the `dead_endpoints`."""
     lacks_endpoint = status is None or status.endpoint is None or status.endpoint in dead_endpoints
     return lacks_endpoint and peer.endpoint != LEARNED

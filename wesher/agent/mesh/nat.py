@@ -63,7 +63,7 @@ class Facts:
 class Findings:
     """What one decision passes on to the next."""
 
-    witness: Address | None = None  # the member whose answer counts
+    witness: Address | None = None  # the address of the member whose answer has last counted
     is_dialled: bool = False  # a request from the Internet has arrived at the advertised address
     has_refusing_router: bool = False  # connections from the Internet are refused, and not just ignored
 
@@ -107,7 +107,7 @@ def judge_answers(identity: Identity, findings: Findings, answers: Sequence[Addr
 
     # All answers came over the other IP version, which says little about the advertised address. So this node stays as
     # it is if there is any sign that it can be reached.
-    if findings.witness is None:  # no member's answer has counted so far
+    if findings.witness is None:  # no member's answer has counted so far, so count the first of these
         findings = replace(findings, witness=other_version[0].asked)
     seems_reachable = alternate_ip is not None or _is_translated(identity) or findings.is_dialled
     if seems_reachable:
@@ -168,7 +168,8 @@ def judge_request(identity: Identity, findings: Findings, request: AddressReques
         return Decision(findings)
 
     # The member has dialled an address that this node doesn't advertise. It may be lying, so this node doesn't take its
-    # word as long as it can ask a member on the Internet for a callback instead.
+    # word as long as it can ask for a callback instead. It can if the witness, the member whose answer has last
+    # counted, is on the Internet.
     if _can_ask_on_internet(findings.witness, own_ip, facts):
         return Decision(findings, needs_query=is_from_internet)
 
@@ -176,7 +177,9 @@ def judge_request(identity: Identity, findings: Findings, request: AddressReques
         return Decision(findings)
     if identity.is_hidden and not is_from_internet:  # neighbours can reach even a hidden node
         return Decision(findings)
-    return _publish(replace(findings, witness=None), own_ip, dialled, facts)
+
+    findings = replace(findings, witness=None)  # the decision now rests on this request, not on a member's answer
+    return _publish(findings, own_ip, dialled, facts)
 
 
 def _judge_other_ip_version(identity: Identity, findings: Findings, dialled: Address) -> Decision:

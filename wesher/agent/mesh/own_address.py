@@ -35,16 +35,17 @@ MOVE_DELAY_RESET_AFTER_S: Final = 3600.0
 
 
 def restore_address_claim(
-    saved: SavedState, node_name: str, seconds_since_2020: int, *, pinned: bool = False
+    saved: SavedState, node_name: str, seconds_since_2020: int, *, is_fixed: bool = False
 ) -> AddressClaim:
     """Return the saved claim of `node_name`, or a new one if there is none or `--address` has since been added or
-    removed. A new claim is for the first address derived from the name, or if `pinned`, for that of `--address`.
+    removed. `is_fixed` says that `--address` is set now. A new claim is then for that address, and otherwise for the
+    first one that is derived from the name.
 
     A saved time from a wrong clock is replaced by the current time, or the claim would count as the newest forever."""
     saved_node = saved.get_local_node(node_name)
-    was_pinned = saved_node is not None and saved_node.attempt == PINNED_ATTEMPT
-    if saved_node is None or was_pinned != pinned:
-        attempt = PINNED_ATTEMPT if pinned else 0
+    was_fixed = saved_node is not None and saved_node.attempt == PINNED_ATTEMPT
+    if saved_node is None or was_fixed != is_fixed:
+        attempt = PINNED_ATTEMPT if is_fixed else 0
         return AddressClaim(attempt, seconds_since_2020)
 
     claim_time = saved_node.claim_time

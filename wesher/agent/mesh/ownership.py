@@ -353,7 +353,8 @@ class Ownership:
         return has_new_certificate or bool(added)
 
     def _add_signed(self, statements: Sequence[SignedStatement], max_wrong: float) -> list[SignedStatement]:
-        """Add the statements that an owner has signed, and return the new ones. Stop at `max_wrong` bad signatures."""
+        """Add the statements that an owner has signed, and return the new ones. Give up on the rest after `max_wrong`
+        bad signatures, which may be `inf` for no limit."""
         added = []
         wrong_count = 0
         for signed in dict.fromkeys(statements):
@@ -430,8 +431,8 @@ class Ownership:
 
         the digest of the approvals       always
         the revocations                   unless the requester's digests show that it has the same ones
-        the digests of the revocations    if the requester's differ, which tells it to send its own revocations
-        the approvals                     if the requester's digest differs
+        the digests of the revocations    if the requester has sent different ones; it then sends its own revocations
+        the approvals                     if the requester has sent a different digest
         """
         messages: list[ExtensionMessage] = [CertificateDigest(self.statements.digest)]
         statements: list[SignedStatement] = []

@@ -336,11 +336,12 @@ class PeerSelector:
         names = {*changed, *retained_by_name, *self._retained_names, *self._claims.list_rivals()}
         self._retained_names = retained_by_name.keys()
 
+        # Update their claims. The mesh is crowded if more nodes have claims than there are slots for peers.
         was_crowded = len(self._claims) > policy.pinned.max_peers
         self._record_claims(names, retained_by_name, policy.pinned)
         is_crowded = len(self._claims) > policy.pinned.max_peers
 
-        # A new policy may affect every member, and so may any change while there are too few slots.
+        # A new policy may affect every member, and so may any change in a crowded mesh. Start afresh with all names.
         if policy != self._policy or was_crowded or is_crowded:
             members = self._rank_members()
             names.update(self._claims, self._refusals, (member.name for member in members))
@@ -414,8 +415,9 @@ class _Claims:
         return self.list_holders(self._shared)
 
     def replace(self, name: str, peers: Collection[Peer], pinned: Pinned) -> None:
-        """Record that `name` now claims itself, and the keys and overlay-net addresses of `peers`. These are its
-        retained peer, its live one, or both. Without any, it claims nothing."""
+        """Replace the claims of the node `name`. `peers` are its retained peer, its live one, both or neither.
+
+        A node with any peer claims its name, each peer's key, and each peer's addresses in the overlay net."""
         self._remove(name)
         if not peers:
             return
@@ -534,8 +536,13 @@ def _has_same_key_and_address(active: Peer | None, peer: Peer) -> bool:
 def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer]) -> list[Peer]:
     """Return the peers in the order in which they get keys and names.
 
-    A peer *holds* a key or name if its active tunnel has it, and it still claims it. Token-admitted peers come last.
-    Apart from that, a peer comes later if it claims what another holds, and sooner the more it holds itself."""
+    A peer *holds* a key or name if it claims it, and its active tunnel has it already. The criteria, in order:
+
+    1   peers that a token has admitted come after the others
+    2   intruders, which claim something that another peer holds, come after the others
+    3   the more a peer holds, the sooner it comes
+    4   the name breaks ties
+    """
     holder_by_claim = {}
     for peer in peers:
         if peer.name in active_peers:
@@ -547,7 +554,7 @@ def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer])
     def get_precedence(peer: Peer) -> tuple[bool, bool, int, str]:
         holders = [holder_by_claim[claim] for claim in _get_key_and_name(peer) if claim in holder_by_claim]
         held_count = holders.count(peer.name)
-        is_intruder = held_count < len(holders)
+        is_intruder = held_count < len(holders)  # one of the holders is another peer
         is_token_admitted = get_prefix_length(peer) > 0
         return is_token_admitted, is_intruder, -held_count, peer.name
 

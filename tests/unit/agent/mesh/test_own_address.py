@@ -85,7 +85,7 @@ def test_an_impossible_time_of_a_saved_claim_is_replaced_by_today(claimed, today
 def test_a_claim_to_a_pinned_address_is_separate_from_other_claims(before, pinned, now):
     """The node makes a new claim when --address is added or removed. With the same option, the claim keeps its age."""
     assert (
-        restore_address_claim(saved(SavedLocalNode("node-a", 5, before, TODAY - 9)), "node-a", TODAY, pinned=pinned)
+        restore_address_claim(saved(SavedLocalNode("node-a", 5, before, TODAY - 9)), "node-a", TODAY, is_fixed=pinned)
         == now
     )
 
