@@ -136,7 +136,7 @@ class Core:
             meta_format,
             ownership,
             RevocationSources(saved.revocation_sources),
-            chosen_address=_recall_chosen_address(config, saved),
+            address_before_option=_recall_chosen_address(config, saved),
             host_name=saved_host_name,
         )
 

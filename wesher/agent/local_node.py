@@ -117,8 +117,8 @@ class LocalNode:
 
     In a mesh with an owner, `revocation_sources` are the addresses at which members have answered this node.
 
-    While an option sets the advertised address, `chosen_address` is the one that the node last chose by itself, or "".
-    That stays in the state file, so that removing the option also undoes its effect.
+    `address_before_option` is None unless an option sets the advertised address. It is then the address that the node
+    last chose by itself, or "". That stays in the state file, so that removing the option also undoes its effect.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class LocalNode:
         meta_format: MetaFormatSelector,
         ownership: Ownership,
         revocation_sources: RevocationSources,
-        chosen_address: str | None = None,
+        address_before_option: str | None = None,
         host_name: str = "",
     ) -> None:
         self.host_name = host_name
@@ -152,7 +152,7 @@ class LocalNode:
         self._format_timer: asyncio.TimerHandle | None = None
 
         self._file = file
-        self._chosen_address = chosen_address
+        self._address_before_option = address_before_option
         self._known_nodes = known_nodes
         self._recorded_addresses: set[tuple[str, Address]] = set()  # where members answered, at the last save
         self._changed = asyncio.Event()
@@ -184,9 +184,11 @@ class LocalNode:
     ) -> bool:
         """Save a new `session` or new `keys`, then advertise them. Return whether they were saved.
 
-        Gossip encrypts with `encryption_key` if that is one of the keys, and with the primary key otherwise. If the
-        disk is full, a new overlay address is advertised anyway, because the helper already uses it; new keys are used
-        but not advertised. Setting the attribute `keys` is left to the caller.
+        With `keys`, gossip encrypts with `encryption_key` if that is one of them, and otherwise with their primary key.
+        The caller must set `self.keys` itself.
+
+        If the write fails, new keys are used but not advertised. A new overlay address is advertised anyway, because
+        the helper already uses it.
         """
         if session is not None:
             self.session = session
@@ -291,12 +293,12 @@ class LocalNode:
         me = self._node.me
         identity = self._node.identity
         advertises_host_address = identity.local_ip is None  # neither hidden nor translated by a NAT
-        if self._chosen_address is not None:  # an option overrides the address, so keep this node's own last choice
-            gossip_addr = self._chosen_address
+        if self._address_before_option is not None:  # an option sets the address, which must not be saved
+            gossip_addr = self._address_before_option
         elif identity.is_reached and advertises_host_address:
             gossip_addr = str(me.endpoint.ip)
         else:
-            gossip_addr = ""
+            gossip_addr = ""  # no address of this host is known to work
 
         is_translated = identity.local_ip is not None and not identity.is_hidden
         return SavedLocalNode(
@@ -344,21 +346,24 @@ class LocalNode:
 
         That node is first asked for its members in two cases: to choose this node's metadata format, if that is still
         unknown, and to wait for it to finish starting, if it may be a Go node.
-
-        If it can't decrypt the push/pull, it may have missed a key rotation, so this node's other keys are tried too.
         """
         needs_format = not self._meta_format.is_known
         if needs_format or self._may_be_go_node(endpoint):
             view = await self._query_view_once_started(endpoint)
-            if view.failure and not view.is_unreadable:
+            if view.failure and not view.is_unreadable:  # if it is just unreadable, another key may still work
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
             if needs_format:
                 members = [Member.from_push_pull_entry(entry) for entry in view.nodes]
                 self._adopt_format_for([self._node.me, *members])
                 self.advertise()
 
+        return await self._push_pull_with_any_key(endpoint)
+
+    async def _push_pull_with_any_key(self, endpoint: Endpoint) -> PushPullFinished:
+        """Do a push/pull with the node at `endpoint`. If that node can't decrypt it, it may have missed a key rotation,
+        so try this node's other keys too. Return the last result."""
         result = await self._gossip.push_pull(endpoint)
-        other_keys = self._node.keyring.keys()[1:]
+        other_keys = self._node.keyring.keys()[1:]  # the first is the one that has just been tried
         for key in other_keys:
             if not result.is_unreadable:
                 break
