@@ -60,7 +60,7 @@ class Lifetime:
     linger: float | None  # how long the tunnels stay up without an agent; None if the launcher started the agent
     has_successor: bool = False  # a service manager holds the socket, and starts the next helper for the next agent
     has_agent: bool = False
-    has_left: bool = False  # the agent has sent BYE, and there won't be another one
+    has_received_bye: bool = False  # BYE has removed the tunnels, so no other agent will be served
     is_stopping: bool = False  # there has been a STOP or a RESTART
 
     # The exit, unless something else happens first.
@@ -73,44 +73,79 @@ class Lifetime:
     def after(self, cause: Cause, now: float) -> Self:
         """Return the state after `cause` has happened. The table at the top of this module has the rules."""
         match cause:
-            case Cause.CONNECT if not self._is_ending:
-                return replace(self, has_agent=True, end_at=NEVER, reason="")
-            case Cause.BYE:  # the agent now has a limited time to disconnect
-                end_at = min(self.end_at, now + AGENT_TIMEOUT_S)
-                return replace(self, has_left=True, end_at=end_at, status=0, reason="")
+            case Cause.CONNECT:
+                return self._after_connect()
+            case Cause.BYE:
+                return self._after_bye(now)
             case Cause.DISCONNECT:
                 return self._after_disconnect(now)
-            case Cause.RESTART if self.has_successor and not self._is_ending:
-                # Exit at once, and leave the tunnels to the next helper. With `has_left`, the exit status stays 0 even
-                # if the agent disconnects first.
-                return replace(self, end_at=now, hands_over=True, is_stopping=True, has_left=True, reason="")
-            case Cause.STOP if not self.has_successor:  # the only exit that removes the blocking routes
-                return replace(self._after_stop(now), unblocks=True)
-            case Cause.STOP | Cause.RESTART:
+            case Cause.STOP:
                 return self._after_stop(now)
-            case Cause.WIREGUARD_GONE if not self.has_left:  # it is expected to exit after BYE, which deletes its link
-                return replace(self, end_at=now, status=1, reason="wireguard-go has exited; stopping the helper")
-        return self  # in all other cases, nothing changes
+            case Cause.RESTART:
+                return self._after_restart(now)
+            case Cause.RELOAD:
+                return self
+            case Cause.WIREGUARD_GONE:
+                return self._after_wireguard_gone(now)
 
     @property
-    def _is_ending(self) -> bool:
-        return self.has_left or self.is_stopping
+    def _is_in_service(self) -> bool:
+        """Whether nobody has asked the helper to exit yet, with BYE, STOP or RESTART."""
+        return not self.has_received_bye and not self.is_stopping
+
+    @property
+    def _is_done_with_tunnels(self) -> bool:
+        """Whether BYE has removed the tunnels, or they are being left to the successor. From then on, it is no error if
+        the agent or wireguard-go exits."""
+        return self.has_received_bye or self.hands_over
+
+    def _after_connect(self) -> Self:
+        """Return the state after an agent has connected. That ends the wait for one, but cancels no requested exit."""
+        if self._is_in_service:
+            return replace(self, has_agent=True, end_at=NEVER, reason="")
+        return self
+
+    def _after_bye(self, now: float) -> Self:
+        """Return the state after BYE. The agent now has a limited time to disconnect."""
+        end_at = min(self.end_at, now + AGENT_TIMEOUT_S)
+        return replace(self, has_received_bye=True, end_at=end_at, status=0, reason="")
 
     def _after_disconnect(self, now: float) -> Self:
         """Return the state after the agent has disconnected. Only a listening helper that isn't stopping, and hasn't
         received BYE, waits for another agent."""
         if self.linger is None or self.is_stopping:
-            return replace(self, has_agent=False, end_at=now, status=0 if self.has_left else 1, reason="")
-        if self.has_left:
+            status = 0 if self._is_done_with_tunnels else 1
+            return replace(self, has_agent=False, end_at=now, status=status, reason="")
+        if self.has_received_bye:
             return replace(self, has_agent=False, end_at=self.started + SHORTEST_LIFE_S)
         reason = f"no agent connected within {self.linger:.0f} s; removing all tunnels and exiting"
         return replace(self, has_agent=False, end_at=now + self.linger, reason=reason)
 
     def _after_stop(self, now: float) -> Self:
-        """Return the state after STOP or RESTART. The helper exits at once, unless an agent needs time to leave."""
+        """Return the state after STOP. Without a successor, this is the only exit that removes the blocking routes."""
+        stopping = self._schedule_exit(now)
+        if self.has_successor:
+            return stopping
+        return replace(stopping, unblocks=True)
+
+    def _after_restart(self, now: float) -> Self:
+        """Return the state after RESTART. If possible, the helper exits at once and leaves the tunnels to its
+        successor. Otherwise it exits as after STOP, but unblocks nothing."""
+        if self.has_successor and self._is_in_service:
+            return replace(self, end_at=now, hands_over=True, is_stopping=True, reason="")
+        return self._schedule_exit(now)
+
+    def _after_wireguard_gone(self, now: float) -> Self:
+        """Return the state after wireguard-go has exited. That is expected after BYE, which deletes its link."""
+        if self._is_done_with_tunnels:
+            return self
+        return replace(self, end_at=now, status=1, reason="wireguard-go has exited; stopping the helper")
+
+    def _schedule_exit(self, now: float) -> Self:
+        """Return a state in which the helper is stopping. It exits at once, unless an agent needs time to leave."""
         if not self.has_agent:
             return replace(self, is_stopping=True, end_at=now, reason="")
-        if self._is_ending:  # the agent has its deadline already
+        if not self._is_in_service:  # an earlier BYE, STOP or RESTART has set the deadline already
             return replace(self, is_stopping=True)
         reason = f"the agent did not stop within {AGENT_TIMEOUT_S:.0f} s; disconnecting it"
         return replace(self, is_stopping=True, end_at=now + AGENT_TIMEOUT_S, status=1, reason=reason)
