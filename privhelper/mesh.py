@@ -269,7 +269,7 @@ class Mesh:
 
         # A name must only ever point to a blocked address, and that goes for this node's too.
         own_address = self.routes.assigned if self.routes.assigned in self.blocked else None
-        return self.names.write(held=held_addresses, own=own_address)
+        return self.names.write(held=held_addresses, own_address=own_address)
 
     def shut_down(self, *, keeps_names: bool, unblocks: bool) -> None:
         """Finish a stop that the administrator has asked for, after `take_down`: write the hosts file for the last

@@ -83,30 +83,35 @@ class Names:
                 self._restore(line)
 
     def is_reserved(self, address: Address, peer: Peer | None = None) -> bool:
-        """Return whether `address` has a name that the newcomer may not replace. The newcomer is `peer`, or this node
-        if `peer` is None.
-
-        A name that came with a certificate is protected. Otherwise the agent could release it, and hand its traffic to
-        an accomplice.
-        """
+        """Return whether `address` has a name that is protected from `peer`, or from this node if `peer` is None."""
         entry = self.entries.get(address)
-        if entry is None or entry.admission is Admission.UNSIGNED:
+        if entry is None or not self._is_protected(entry):
             return False
-        if not rules.needs_certificate(self._pinned, entry.name):  # the options have changed since it was recorded
-            return False
-
-        # The name is protected, so the answer depends on how the newcomer was admitted.
-        if peer is None or not rules.needs_certificate(self._pinned, peer.name):  # without a certificate
+        if peer is None:  # this node shows us no certificate
             return True
-        token_prefix = peer.name[: get_prefix_length(peer)]
-        if not token_prefix:  # by an owner's approval, so it may replace any name
-            return False
+        return not self._may_replace_protected(peer, entry)
 
-        # A token has admitted the newcomer. The only approved name that it may replace is its own.
+    def _is_protected(self, entry: Entry) -> bool:
+        """Return whether the name came with a certificate, and still needs one under the current options.
+
+        Without protection, the agent could release such a name, and hand its traffic to an accomplice.
+        """
+        return entry.admission is not Admission.UNSIGNED and rules.needs_certificate(self._pinned, entry.name)
+
+    def _may_replace_protected(self, peer: Peer, entry: Entry) -> bool:
+        """Return whether `peer` may replace the protected name in `entry`. That depends on how both were admitted."""
+        if not rules.needs_certificate(self._pinned, peer.name):  # it was admitted without one
+            return False
+        if rules.is_approved(self._pinned, peer):
+            return True
+
+        # A token has admitted `peer`. The only approved name that it may replace is its own.
         if entry.admission is Admission.APPROVED:
-            return entry.name != peer.name
-        # The name came with a token too. The newcomer may replace it if it starts with the newcomer's token prefix.
-        return not entry.name.lower().startswith(token_prefix.lower())
+            return entry.name == peer.name
+
+        # Tokens have admitted both. `peer` may replace any name that starts with its own token's prefix.
+        token_prefix = peer.name[: get_prefix_length(peer)]
+        return entry.name.lower().startswith(token_prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
         """Return whether `vacate` would work. It wouldn't if the hosts file has been replaced while it had another name
@@ -153,10 +158,14 @@ class Names:
             return
 
         keys = list_revocable_keys(peer.public_key, peer.certificate)
-        was_approved = former_entry is not None and former_entry.admission is Admission.APPROVED
         if rules.is_approved(self._pinned, peer):
             self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
-        elif not was_approved:  # an approved entry stays, because the agent may be showing the node's old certificate
+            return
+
+        # A token has admitted `peer`. If an owner has approved the node since, the agent is showing us its old
+        # certificate, which must not downgrade the entry.
+        was_approved = former_entry is not None and former_entry.admission is Admission.APPROVED
+        if not was_approved:
             self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
 
     def claim_if_free(self, peer: Peer) -> None:
@@ -189,14 +198,14 @@ class Names:
         leaving = idle_s.keys() - staying
         self.release(*leaving)
 
-    def write(self, *, held: Collection[Address], own: Address | None = None, at_exit: bool = False) -> bool:
+    def write(self, *, held: Collection[Address], own_address: Address | None = None, at_exit: bool = False) -> bool:
         """Make the acceptable names our only lines in the hosts file, and return whether a line had to be added.
 
-        A name gets no line for as long as the operator's own lines have it. `own` is this node's address, which may get
-        a line too. `held` has the addresses whose peer is gone.
+        A name gets no line if it is this host's name, or if the operator's lines have it. With `own_address`, this node
+        may get a line too. Raises OSError if the file can't be read or written.
 
-        This also sets `self.report`, which tells the agent which names got no line, and which are held. Raises OSError
-        if the file can't be read or written.
+        This also sets `self.report`, which tells the agent which names got no line, and which have a line although
+        their peer is gone. `held` has the addresses of the latter.
         """
         if self.hosts is None:
             return False
@@ -216,8 +225,8 @@ class Names:
                     report.append(entry.encode_report(HostsVerdict.HELD))
 
         own_name = rules.find_own_hosts_name(self._pinned)
-        if own is not None and own_name and own_name.lower() not in operators_names:
-            lines[own] = own_name
+        if own_address is not None and own_name and own_name.lower() not in operators_names:
+            lines[own_address] = own_name
 
         self.report = b"".join(report)
         return self.hosts.write(lines, at_exit=at_exit)
@@ -249,8 +258,9 @@ class Names:
     def _add(self, address: Address, name: str, admission: Admission, *keys: bytes) -> None:
         """Add an entry, in place of any that has the same address or the same hosts name."""
         hosts_name = rules.add_suffix(self._pinned, name)
-        former_address = self._address_of.get(hosts_name.lower(), address)  # just `address` if the hosts name is new
-        self.release(address, former_address)
+        self.release(address)
+        if hosts_name.lower() in self._address_of:
+            self.release(self._address_of[hosts_name.lower()])
 
         hex_keys = [key.hex() for key in keys]
         self.entries[address] = Entry(

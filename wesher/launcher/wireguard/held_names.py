@@ -77,7 +77,8 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
         unblocked = names.entries.keys() - blocked
         names.release(*unblocked)
-        return names.write(held=(), own=own_address)  # `held` only affects the helper's report, which isn't used here
+        # `held` only affects the helper's report, which isn't used here.
+        return names.write(held=(), own_address=own_address)
 
 
 def _list_own_addresses(routing: Netlink, interface: str) -> list[Address]:
