@@ -154,17 +154,16 @@ class Mesh:
 
         self._block(address)
         self.names.vacate(address, except_for=self.pinned.node_name)  # removes any other node's name from it
+        self.save()  # before assigning, or after a crash the next helper could restore that name for our address
 
-        # Save before assigning. The address stays on the link if we crash, so the record must not have that name.
-        self.save()
         former_address = self.routes.assigned
         self.routes.assign(address)
         self.address = address
 
-        # If the node has moved within the overlay net, its former address stays blocked for BLOCKED_FOR_S from now.
+        # Has the node moved here from another address in the overlay net?
         if former_address is not None and former_address != address and former_address in self.pinned.overlay_net:
-            self._block(former_address)
-            self._drop_refused()
+            self._block(former_address)  # for BLOCKED_FOR_S from now
+            self._drop_refused()  # the peers that use our new address
         return address
 
     def set_peer(self, peer: Peer, around: Surroundings) -> PeerVerdict:
@@ -177,8 +176,8 @@ class Mesh:
         if self.address is None:
             raise Violation("peer before address")
 
-        # If an accepted peer now just asks for its name in the hosts file, its tunnel stays as it is.
-        if self._only_ends_deferral(peer):
+        # If an accepted peer now just asks for its name in the hosts file, only our tables change, not its tunnel.
+        if self._asks_only_for_deferred_name(peer):
             self._forget(peer.public_key)
             self.peers.add(peer)
             self.names.claim(peer)
@@ -191,7 +190,7 @@ class Mesh:
             verdict = self._judge_room(peer, rivals)
 
         if verdict is PeerVerdict.ACCEPTED:
-            self._drop_unasked(rivals)
+            self._drop_and_notify(rivals)
             self._prepare_address(peer)
             self._admit(peer, allowed_ips)
         elif self._is_on_device(peer.public_key):
@@ -211,7 +210,7 @@ class Mesh:
 
     def write_hosts(self) -> None:
         """Drop the unconfirmed peers, since the agent has now set all that it wants, and write the names."""
-        self._drop_unasked(self.unconfirmed)
+        self._drop_and_notify(self.unconfirmed)
         self.write_names()
 
     def revoke(self, key: bytes, signature: bytes) -> None:
@@ -314,7 +313,7 @@ class Mesh:
         with batch:
             return bytes(self.set_peer(peer, around) for peer in peers)
 
-    def _only_ends_deferral(self, peer: Peer) -> bool:
+    def _asks_only_for_deferred_name(self, peer: Peer) -> bool:
         """Return whether `peer` has been accepted with its name deferred, and now asks for nothing but that name.
 
         Every new peer goes through this. If it were set again, wireguard-go would send it a handshake, which can block
@@ -468,7 +467,7 @@ class Mesh:
         address = self._forget(key)
         self.remove_tunnel(address)
 
-    def _drop_unasked(self, keys: Iterable[bytes]) -> None:
+    def _drop_and_notify(self, keys: Iterable[bytes]) -> None:
         """Drop peers that the agent hasn't asked us to drop, and set `has_news` so that it learns of that. If one
         can't be dropped, the others still are."""
         drops = [partial(self._drop, key) for key in keys]
@@ -487,14 +486,14 @@ class Mesh:
 
     def _drop_overdue(self) -> None:
         if self.clock() >= self.confirm_by:
-            self._drop_unasked(self.unconfirmed)
+            self._drop_and_notify(self.unconfirmed)
 
     def _judge_again(self, *, is_relayed: bool) -> None:
         """Judge either the relayed peers or all the others, and drop those that are refused."""
         peers = [peer for peer in self.peers.by_key.values() if bool(peer.relay_port) == is_relayed]
         around = self.host.surroundings()
         refused_keys = [peer.public_key for peer in peers if self._judge(peer, around) is not PeerVerdict.ACCEPTED]
-        self._drop_unasked(refused_keys)
+        self._drop_and_notify(refused_keys)
 
     def _forget(self, key: bytes) -> Address | None:
         """Remove `key` from `peers`, `unconfirmed` and `inherited_ips`, and return its address if it had one. That
@@ -525,8 +524,8 @@ class Mesh:
     def _release_names(self) -> Collection[Address]:
         """Release the held names that may no longer stay, and then let each nameless peer claim its name if it is free.
 
-        A name is *held* if its peer is gone (names.py). Return the addresses of the held names, possibly along with
-        some whose name has just been released.
+        A name is *held* if its peer is gone (names.py). Return the addresses of the names that are still held. The
+        result may also have addresses that have just lost their name.
         """
         around = self.host.surroundings()
         named_addresses = set(self.names.entries)
@@ -540,10 +539,14 @@ class Mesh:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
 
+        self._name_nameless_peers()
+        return idle_s.keys()
+
+    def _name_nameless_peers(self) -> None:
+        """Let each accepted peer whose address has no name claim its name, if that is free."""
         nameless_addresses = set(self.peers.by_address).difference(self.names.entries)
         for address in nameless_addresses:
             self.names.claim_if_free(self.peers.by_address[address])
-        return idle_s.keys()
 
     def _may_hold_name(self, address: Address, around: Surroundings) -> bool:
         """Return whether a name may keep pointing to `address`, which has no tunnel. The address must be blocked and
@@ -571,29 +574,30 @@ class Mesh:
     def _expire(self) -> None:
         """Write the names, and then unblock the addresses that no longer need to be blocked."""
         if self.unconfirmed:  # no address is unblocked until the agent has set these peers again, or they are dropped
-            self._keep_unconfirmed()
+            self._check_while_unconfirmed()
             return
 
         around = self.host.surroundings()
-        expired_addresses = self._list_needless_blocks(around)
+        to_unblock = self._list_needless_blocks(around)
 
         former_report = self.names.report
         try:
             self.write_names()
         except OSError:  # the agent sees this error at its next WRITE_HOSTS
-            # The hosts file may still have a name for an expired address, which must then stay blocked. So unblock only
-            # the addresses that lie in a network that the administrator has configured.
-            expired_addresses = [address for address in expired_addresses if rules.covers(around.networks, address)]
+            # The hosts file may still have names for these addresses, so they stay blocked. The exception is an address
+            # in a network that the administrator has configured. Such a network always wins over the mesh, even at the
+            # risk of a stale name, because the block would cut this host off from a part of it.
+            to_unblock = [address for address in to_unblock if rules.covers(around.networks, address)]
         if self.names.report != former_report:
             self.has_news = True
 
-        for address in expired_addresses:
+        for address in to_unblock:
             # An earlier removal may have failed, and repairs.py won't retry it once the address is unblocked.
             self.remove_tunnel(address)
             self.routes.unblock(address)
             del self.blocked[address]
 
-    def _keep_unconfirmed(self) -> None:
+    def _check_while_unconfirmed(self) -> None:
         """Record the deadline of the unconfirmed peers, and until an agent sends SET_ADDR, keep the inherited names in
         the hosts file. In a mesh with an owner, drop those peers at once if the deadline can't be recorded."""
         self.save()
@@ -603,7 +607,7 @@ class Mesh:
                 self.write_names()
 
         if self.pinned.owners and not self._is_deadline_saved():
-            self._drop_unasked(self.unconfirmed)  # the agent may have filled the disk to get more time
+            self._drop_and_notify(self.unconfirmed)  # the agent may have filled the disk to get more time
 
     def _is_deadline_saved(self) -> bool:
         return any(line.startswith(CONFIRM_BY) for line in self.record.saved)

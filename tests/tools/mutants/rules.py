@@ -278,7 +278,7 @@ SETS: Final = {
             "Mesh.set_address: * -> former_address is not None and former_address in *": (
                 "this only saves judging all peers again"
             ),
-            "Mesh._only_ends_deferral: * -> asks_only_for_name and accepted == *": "None is equal to no peer",
+            "Mesh._asks_only_for_deferred_name: * -> asks_only_for_name and accepted == *": "None is equal to no peer",
             "Mesh._forget: * -> address in self.blocked": "None is never blocked",
             "Names.claim: former_address is not None and * -> self.is_reserved(*, peer)": "None is never reserved",
             "HELD_FOR_S: 86400.0 -> 86401.0": "the name goes with its address, too",
