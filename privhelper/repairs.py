@@ -46,23 +46,31 @@ class Repairs:
         mesh = self.mesh
         repaired = mesh.routes.repair_link()
 
-        # A router's routing table takes long to read, so stop here if nothing has changed or failed since last time.
+        # A router's routing table takes long to read, so do that only after a change to the host or a failure of ours.
         counts = (mesh.host.count_changes(), mesh.failure_count)
-        if counts == self._counts_at_last_repair:
-            return repaired
+        if counts != self._counts_at_last_repair:
+            repaired += self._repair_routing_table()
+            self._counts_at_last_repair = counts
+        return repaired
 
+    def _repair_routing_table(self) -> list[str]:
+        """Remove leftover tunnel routes, restore our address and routes, and return a short label for each repair."""
+        mesh = self.mesh
         present = mesh.host.read_own_routes()
         peer_addresses = {*mesh.peers.by_address, *mesh.unconfirmed.values()}
-        routed_addresses = present.routed & mesh.blocked.keys()  # we only ever route an address that we have blocked
-        for address in routed_addresses - peer_addresses:  # the peer is gone, but its tunnel route was left behind
+
+        # A tunnel route is left over if its peer is gone. It can be ours only if we have blocked its address.
+        tunnelled_by_us = present.routed & mesh.blocked.keys()
+        leftover_addresses = tunnelled_by_us - peer_addresses
+        for address in leftover_addresses:
             mesh.remove_tunnel(address)
-        repaired += mesh.routes.repair(present, mesh.blocked, tunnelled=peer_addresses)
+
+        repaired = mesh.routes.repair(present, mesh.blocked, tunnelled=peer_addresses)
 
         # A restored tunnel route has the link's MTU, but a relayed peer needs a smaller one.
         for peer in mesh.peers.by_key.values():
             if peer.relay_port:
                 mesh.routes.route_peer(peer.overlay_addr, is_relayed=True)
-        self._counts_at_last_repair = counts
         return repaired
 
     def _repair_port(self) -> list[str]:
