@@ -48,7 +48,8 @@ class Record:
             if not self._has_failed:
                 self._warn(f"cannot record the blocked addresses and their names for the next boot: {error.strerror}")
             self._has_failed = True
-            # The write may have erased any unwanted line, so we can be sure only of the old ones that are still wanted.
+            # We don't know how far the write got. But it leaves alone each saved line that is also in `lines`, so those
+            # are certainly still on disk.
             self.saved &= lines
         else:
             self._has_failed = False
