@@ -85,6 +85,8 @@ class KernelDevice:
 
         With `replaces_ips`, WireGuard first removes all the allowed IPs that `peer` had, and drops its packets until
         the new ones are added. Otherwise `peer` keeps its former allowed IPs too.
+
+        Without `sets_endpoint`, WireGuard keeps the endpoint that it has, or learns one from the peer's packets.
         """
         fields = [
             attribute(PEER_KEY, peer.public_key),
@@ -230,12 +232,11 @@ class UserspaceDevice:
         try:
             answer = self._transfer(request)
         except OSError:
-            answer = b""  # which counts as malformed
+            ending = None
+        else:
+            ending = self._match_ending(answer)
 
-        # A well-formed answer ends with its errno and an empty line, and has no other empty line.
-        errno_at = max(0, answer.rfind(b"errno="))  # 0 if there is none, and the match then fails
-        ending = _END_OF_ANSWER.fullmatch(answer, errno_at)
-        if ending is None or answer.count(b"\n\n") != 1:
+        if ending is None:  # the answer is late or malformed
             self._shut_down()
             raise OSError(errno.EPROTO, "wireguard-go does not answer correctly")
 
@@ -243,6 +244,15 @@ class UserspaceDevice:
         if code:
             raise OSError(code, os.strerror(code))
         return answer[: ending.start()]
+
+    @staticmethod
+    def _match_ending(answer: bytes) -> re.Match[bytes] | None:
+        """Match the errno and the empty line that end a well-formed `answer`. Return None if it ends in another way, or
+        has a second empty line."""
+        errno_at = answer.rfind(b"errno=")
+        if errno_at == -1 or answer.count(b"\n\n") != 1:
+            return None
+        return _END_OF_ANSWER.fullmatch(answer, errno_at)
 
     def _change_peers(self, *lines: str) -> None:
         """Send `lines` now, or at the end of the current `batch` if there is one."""
