@@ -290,8 +290,8 @@ class Server:
         began = time.monotonic()
         has_found_fault = self._check_and_log(may_repair=self._schedule.may_repair(began))
 
-        # The more peers there are, the later the next check comes. But it takes a check to drop the unconfirmed peers
-        # at their deadline, and the agent must not be able to postpone that by adding other peers.
+        # A higher `peer_count` postpones the next check. Unconfirmed peers are dropped by a check, so while there are
+        # any, we count no peers at all. Otherwise the agent could keep them past their deadline by adding other peers.
         peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
         self._schedule.on_checked(began, time.monotonic(), has_found=has_found_fault, peer_count=peer_count)
 
@@ -340,23 +340,24 @@ class Server:
                 os.write(self.removals, b"!")
 
     def _handle_replaced_hosts_file(self) -> bool:
-        """Update `is_hosts_file_replaced`, and return whether the file has been replaced since the last call.
+        """Look whether our hosts file has been replaced or deleted, and return whether that is new since the last call.
 
-        The sandbox keeps us from opening the new file. So if there is one, this also starts a handover to the next
-        helper, where that is possible.
+        If another file is in its place, the sandbox keeps us from opening it. So this then starts a handover, if one is
+        allowed now, and the next helper opens the file.
         """
         hosts = self.mesh.names.hosts
         if hosts is None:
             return False
         was_replaced = self.is_hosts_file_replaced
-        self.is_hosts_file_replaced = hosts.is_replaced()  # also true if it was only deleted
+        self.is_hosts_file_replaced = hosts.is_replaced()
+        is_newly_replaced = self.is_hosts_file_replaced and not was_replaced
 
-        if self._may_hand_over() and hosts.has_replacement():
+        if self._may_hand_over() and hosts.has_replacement():  # a file that was only deleted has no replacement
             self.log.warning(
                 "another file has replaced the hosts file; restarting to open it, while the tunnels stay up"
             )
             self._advance_lifetime(Cause.RESTART)
-        return self.is_hosts_file_replaced and not was_replaced
+        return is_newly_replaced
 
     def _may_hand_over(self) -> bool:
         """Return whether we may exit of our own accord now, and leave the tunnels to the next helper."""
