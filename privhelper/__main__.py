@@ -60,8 +60,9 @@ def main() -> NoReturn:
         log.error(f"stopping: {traceback.format_exc()}")
 
     # A service manager kills the remaining processes as soon as we exit, so give them time to finish.
-    if config.children:  # how many there are, apart from the log process
-        _wait_for_children(config.children, log)
+    child_count = config.children  # the agent and wireguard-go, if the launcher has started them
+    if child_count > 0:
+        _wait_for_children(child_count, log)
         os.close(2)  # stderr leads to the log process, which exits when its last writer is gone
         _wait_for_children(1, log)  # the log process
     os._exit(status)  # not sys.exit: exit handlers could delay the exit or change the status
@@ -162,46 +163,47 @@ def _serve(server: Server) -> int:
         status = server.lifetime.status
         hands_over = server.lifetime.hands_over
     finally:  # clean up even after an unexpected error, and before anything is logged
-        failure = _finish(server.mesh, server.lifetime, hands_over=hands_over)
+        cleanup_error = _clean_up(server.mesh, server.lifetime, hands_over=hands_over)
 
-    if failure:
+    if cleanup_error:
         status = 1
-    _log_exit(server.log, reason, failure, is_error=status != 0)
+    _log_exit(server.log, reason, cleanup_error, is_error=status != 0)
 
-    has_access_rules = server.mesh.access is not None
-    if hands_over and (server.is_hosts_file_replaced or has_access_rules):
-        status = RESTART_STATUS  # makes systemd start the next helper without waiting for an agent
+    if hands_over and _needs_successor_at_once(server):
+        status = RESTART_STATUS
     if server.agent is not None:
         server.agent.close()  # now rather than at our exit, so that the agent notices and has time to exit by itself
     return status
 
 
-def _log_exit(log: Log, reason: str, failure: str | None, *, is_error: bool) -> None:
-    """Log the `reason` for the exit and the `failure` to clean up, either of which may be empty."""
+def _needs_successor_at_once(server: Server) -> bool:
+    """Return whether the next helper must start without waiting for an agent. RESTART_STATUS explains both cases."""
+    has_access_rules = server.mesh.access is not None
+    return server.is_hosts_file_replaced or has_access_rules
+
+
+def _log_exit(log: Log, reason: str, cleanup_error: str | None, *, is_error: bool) -> None:
+    """Log the `reason` for the exit and the `cleanup_error`, either of which may be empty."""
     if reason and is_error:
         log.error(reason)
     elif reason:
         log.warning(reason)
-    if failure:
-        log.error(f"cannot remove everything: {failure}")
+    if cleanup_error:
+        log.error(f"cannot remove everything: {cleanup_error}")
 
 
-def _finish(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None:
-    """Clean up before the exit, and return the text of the first error, or None.
+def _clean_up(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None:
+    """Clean up before the exit. Return the text of the first OSError, or None if there was none."""
 
-    A handover leaves the tunnels to the next helper, and only saves the records. Any other exit removes the tunnels
-    (`take_down`). If we were told to stop, `shut_down` then writes the hosts file, and may unblock the addresses.
-    """
-
-    def shut_down() -> None:
+    def close_hosts_file_and_maybe_unblock() -> None:
         mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks)
 
     try:
-        if hands_over:
+        if hands_over:  # the tunnels stay up for the next helper
             mesh.save()
-        elif lifetime.is_stopping:
-            try_all(mesh.take_down, shut_down)
-        else:
+        elif lifetime.is_stopping:  # there has been a STOP or a RESTART
+            try_all(mesh.take_down, close_hosts_file_and_maybe_unblock)
+        else:  # the tunnels go, but the names and the blocking routes stay
             mesh.take_down()
     except OSError as error:
         return error.strerror
