@@ -206,6 +206,8 @@ def surroundings(
             origins.add_route(route)
 
     configured_networks = _select_within(map(ip_network, origins.configured), overlay)
+
+    # Any stranger on the LAN can advertise a network through DHCP or as a router, so only some are plausible.
     advertised_lans = _select_within(origins.lans, overlay)
     plausible_lans = select_plausible_lans(advertised_lans, overlay)
     doubtful_lans = advertised_lans.difference(plausible_lans)
@@ -304,15 +306,14 @@ def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRou
         address = route.destination.network_address
         is_first_route = address not in seen_addresses
         seen_addresses.add(address)
+        uses_foreign_link = bool(route.links - wesher_links)
 
         if route.instance == instance:
             own_routes.blocked.add(address)
         elif route.links == {own_link} and route.kind == rt.UNICAST:
             own_routes.routed.add(address)
-        elif address.version == 4 and is_first_route:
-            foreign_links = route.links - wesher_links
-            if foreign_links:  # another program's route is in front of ours, where ConnMan's SIOCADDRT puts it
-                own_routes.shadowed.add(address)
+        elif address.version == 4 and is_first_route and uses_foreign_link:
+            own_routes.shadowed.add(address)  # another program's route hides ours, as after ConnMan's SIOCADDRT
     return own_routes
 
 
