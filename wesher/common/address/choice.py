@@ -61,8 +61,10 @@ def choose_address(
 ) -> Address | None:
     """Return the address to advertise instead of the `current` one, or None if that should stay or there is no other.
 
-    `is_held` says whether the host still has that address. `live` holds the endpoints of live members, or at startup
-    those of --join, and `remembered` those from the state file."""
+    is_held       whether the current address is still on one of the host's interfaces, even if it is no longer usable
+    live          the endpoints of live members, or at startup those of --join
+    remembered    the endpoints of the members in the state file
+    """
     if current.ip not in host.usable:
         return _replace_unusable(current.ip, host, live, remembered, is_held=is_held)
 
@@ -101,30 +103,51 @@ def _replace_unreached(
 ) -> Address | None:
     """Return the replacement for an address at which no member has reached this host, or None to keep it.
 
-    There are two candidates: another address at which members have reached the host, and the source address that the
-    kernel chooses for packets to them, if that is among the `untried` addresses."""
+    There are two candidates: another address at which a member has reached the host, and the source address that the
+    kernel chooses for packets to the members."""
     advertised = current.ip
-    live_sources = [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]
-    new_source = None  # stays None if the kernel already sends to a live member from the advertised address
-    if advertised not in live_sources:
-        new_source = find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
-
     reached = current.other_reached_ip
+    new_source = _find_new_source(advertised, host, live, remembered, untried)
+
+    if new_source is None:
+        if reached is not None and _is_reached_better(reached, advertised, host):
+            return reached
+        return None  # keep the advertised address
+
     if reached is not None:
-        # If both candidates are on the same link, prefer the kernel's choice, because the reached address may be
-        # temporary, or belong to a service.
-        kernel_choice = new_source or advertised
-        if reached in host.usable and not is_same_link(reached, kernel_choice):
+        if _is_reached_better(reached, new_source, host):
             return reached
         return new_source
 
-    # Some members have no IPv6. So don't trade IPv4 for an IPv6 address on a live member's link, until a member has
-    # reached this host only by IPv6, which is the case above.
-    if new_source is not None and advertised.version == 4 and new_source.version == 6:
-        has_member_on_link = any(is_same_link(new_source, member.ip) for member in live)
-        if has_member_on_link:
-            return None
+    # No member has reached this host at any address. Some members have no IPv6, so keep an IPv4 address if the new
+    # source is an IPv6 address on a live member's link.
+    is_switch_to_ipv6 = advertised.version == 4 and new_source.version == 6
+    if is_switch_to_ipv6 and any(is_same_link(new_source, member.ip) for member in live):
+        return None
     return new_source
+
+
+def _find_new_source(
+    advertised: Address,
+    host: Host,
+    live: Sequence[Endpoint],
+    remembered: Sequence[Endpoint],
+    untried: Sequence[Address],
+) -> Address | None:
+    """Return the best of the `untried` addresses from which the kernel sends to members. Return None if there is none,
+    or if the kernel already sends to a live member from the `advertised` address."""
+    live_sources = [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]
+    if advertised in live_sources:
+        return None
+    return find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
+
+
+def _is_reached_better(reached: Address, alternative: Address, host: Host) -> bool:
+    """Return whether to advertise an address at which a member has `reached` this host, rather than the `alternative`.
+
+    It must be usable, and on another link. On the same link the alternative wins, because the reached address may be
+    temporary, or belong to a service."""
+    return reached in host.usable and not is_same_link(reached, alternative)
 
 
 def _find_ipv4(advertised: Address, host: Host, live: Sequence[Endpoint], untried: Sequence[Address]) -> Address | None:
@@ -150,16 +173,20 @@ def find_best_source(
 ) -> Address | None:
     """Return the best of the `candidates` from which this host sends to members, or None if it uses none of them.
 
-    The `groups` of members are tried in order, until one is reached from a candidate. The preference is first for an
-    address that NAT doesn't hide, then for the IP `version`, and then for the one that leads to the most members."""
+    The `groups` of members are tried in order, and the first to which the host sends from a candidate decides.
+    `version` is the preferred IP version."""
     for group in groups:
         counts = _count_routes(group, find_source, candidates)
         if counts:
-            best = max(
-                counts, key=lambda route: (not route.is_translated, route.source.version == version, counts[route])
-            )
+            best = max(counts, key=lambda route: _rate_route(route, counts[route], version))
             return best.source
     return None
+
+
+def _rate_route(route: _Route, member_count: int, preferred_version: int) -> tuple[bool, bool, int]:
+    """Return a route's merits, the most important first: NAT doesn't hide its source, it has the preferred IP version,
+    and it leads to many members."""
+    return not route.is_translated, route.source.version == preferred_version, member_count
 
 
 def _count_routes(

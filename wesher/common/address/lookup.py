@@ -44,14 +44,15 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
 def choose_advertised_address(
     config: AgentConfig, interfaces: InterfaceReader, saved: SavedState, contacts: Sequence[Endpoint]
 ) -> tuple[bytes, str]:
-    """Return the address from which this host reaches the contacts, or else the saved members, and the reason. If the
-    address in `config` is just as good, return that with an empty reason.
+    """Return the address to advertise, and the reason for it.
 
-    If NAT translated a public address to this host in the last run, only contacts and members of that IP version are
-    considered. The node still answers at that public address, so the members would refuse another one."""
+    That is the address from which this host sends to the contacts, or else to the saved members. If it is no better
+    than the address in `config`, return the latter with an empty reason."""
     guess = CurrentAddress(make_endpoint(config.advertised_addr, 0).ip)
     nodes = saved.nodes
     if saved.local_node is not None and saved.local_node.translated_addr:
+        # In the last run, NAT translated a public address to this host. The node still answers there, so the members
+        # would refuse another address. Consider only contacts and members with the public address's IP version.
         version = ip_address(saved.local_node.translated_addr).version
         contacts = [contact for contact in contacts if contact.ip.version == version]
         nodes = tuple(node for node in nodes if ip_address(node.gossip_addr).version == version)
