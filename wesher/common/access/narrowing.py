@@ -36,7 +36,7 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
     new_rules = _read(new, "allow")
     if old_rules and not new_rules:  # a node without rules doesn't filter
         return False
-    if old_rules and any(list_gains(old_rules, new_rules)):
+    if old_rules and _allows_more(new_rules, than=old_rules):
         return False
 
     for name in ("guests", "routes", "accept-routes"):
@@ -46,7 +46,7 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
 
     dropped = [route.network for route in _read(old, "accept-routes") if route not in _read(new, "accept-routes")]
     dropped_guest_nets = select_guest_nets(dropped, _read(old, "guests"))
-    return dropped_guest_nets == dropped  # no other subnet was dropped
+    return all(network in dropped_guest_nets for network in dropped)
 
 
 def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str]:
@@ -77,19 +77,24 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
 def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[Any]) -> dict[str, str]:
     """Return the change to `allow`, if any, that leaves only what both sets of rules allow.
 
-    Rules for a subnet outside the remaining `routes` are dropped too.
+    Rules for a subnet outside the remaining `routes` are dropped too, because a node refuses a rule for a subnet that
+    it doesn't advertise.
     """
     common_rules = intersect_rules(present_rules, wanted_rules)
     if not common_rules:  # neither of them filters
         return {}
 
-    usable_rules = [rule for rule in common_rules if _is_routed(rule, routes)]
+    usable_rules = [rule for rule in common_rules if rule.destination is None or _is_routed(rule.destination, routes)]
     starts_filtering = not present_rules
     loses_subnet = len(usable_rules) < len(common_rules)
-    losses = list_gains(old=common_rules, new=present_rules)  # what the present rules allow and the common ones don't
-    if starts_filtering or loses_subnet or any(losses):
+    if starts_filtering or loses_subnet or _allows_more(present_rules, than=common_rules):
         return {SETTABLE["allow"].env_var: describe_value(tuple(usable_rules)) or NO_RULES}
     return {}
+
+
+def _allows_more(rules: Rules, *, than: Rules) -> bool:
+    """Return whether the `rules` allow something that the other rules don't. Neither set may be empty."""
+    return any(list_gains(old=than, new=rules))
 
 
 def leaves_open(narrowed: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
@@ -99,8 +104,7 @@ def leaves_open(narrowed: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     guests' network is accepted from other gateways than the wanted ones. Raises ValueError if a setting is invalid.
     """
     for route in _read(narrowed, "routes"):
-        whole_subnet = AccessRule("", (), route.network)  # `_is_routed` only looks at the destination
-        if not _is_routed(whole_subnet, _read(wanted, "routes")):
+        if not _is_routed(route.network, _read(wanted, "routes")):
             return True
 
     wanted_gateways = {tuple(route.gateways) for route in _read(wanted, "accept-routes")}
@@ -183,12 +187,8 @@ def _has_guests(network: Network, settings: Mapping[str, str]) -> bool:
     return bool(select_guest_nets([network], _read(settings, "guests")))
 
 
-def _is_routed(rule: AccessRule, routes: Sequence[Any]) -> bool:
-    """Return whether the rule's destination, if any, lies within one of the `routes`. A node refuses a rule for a
-    subnet that it doesn't advertise."""
-    subnet = rule.destination
-    if subnet is None:
-        return True
+def _is_routed(subnet: Network, routes: Sequence[Any]) -> bool:
+    """Return whether the whole `subnet` lies within one of the `routes`."""
     return any(subnet[0] in route.network and subnet[-1] in route.network for route in routes)
 
 
