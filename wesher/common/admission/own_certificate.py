@@ -48,8 +48,8 @@ def _list_candidates(
 ) -> Iterator[Certificate]:
     """Yield the saved certificates for `public_key`, without checking any signature.
 
-    Each is first yielded alone, as if an owner had signed it, and later chained to each saved token that covers it.
-    Unless `token_names` is None, only the certificates for those node names are chained to tokens."""
+    Either an owner or a token may have signed a certificate. So each is first yielded alone, and later once more for
+    each saved token that covers it. `token_names` holds the node names that a token may approve, or is None for all."""
     certificates = []
     tokens = []
     for signed in dict.fromkeys(saved):  # without duplicates
@@ -62,8 +62,10 @@ def _list_candidates(
     yield from certificates
 
     for certificate in certificates:
-        if token_names is None or certificate.name in token_names:
-            for token in tokens:
-                with_token = read_chain((*certificate.chain, token))
-                if with_token is not None:
-                    yield with_token
+        may_token_approve = token_names is None or certificate.name in token_names
+        if not may_token_approve:
+            continue
+        for token in tokens:
+            with_token = read_chain((*certificate.chain, token))
+            if with_token is not None:
+                yield with_token

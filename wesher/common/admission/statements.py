@@ -179,7 +179,8 @@ def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
     certificate = certificate_statement(name, node.public_key, proof.gossip_key, node.overlay_addr)
     chain: Chain = (SignedStatement(certificate, proof.signature),)
 
-    if proof.prefix_length:  # a token has signed the certificate
+    is_signed_by_token = proof.prefix_length > 0  # only a token has a name prefix
+    if is_signed_by_token:
         scope = read_token_scope(proof, name, node.overlay_addr)
         if scope is None:
             return None

@@ -173,15 +173,16 @@ def _parse_invitation(fields: Any) -> Invitation:
     if not contacts:
         raise ValueError
 
-    needs_rules = fields[-1] is True
+    needs_rules = fields[-1] is True  # a mesh with access rules appends this flag after the other optional items
     if needs_rules:
         optional = optional[:-1]
 
     # The optional items that remain are a grant's range and expiry, or else the new node's name.
     grant = None
     node_name = ""
-    if prefix:  # only a token with which machines admit themselves has a name prefix
-        addresses, *expiry = optional
+    has_grant = bool(prefix)  # a grant lets machines admit themselves, under names with this prefix
+    if has_grant:
+        addresses, *expiry = optional  # `expiry` is empty if the grant never expires
         grant = Grant(
             prefix=parse_pattern(prefix + "*"),
             addresses=_parse_text(addresses, parse_address_range),
