@@ -66,34 +66,34 @@ def _get_width() -> int | None:
 
 
 def wait_for_nodes(
-    find_late: Callable[[], tuple[int, Sequence[Name]]], what: str, wait: float, ignored: Collection[str] = ()
+    find_lagging: Callable[[], tuple[int, Sequence[Name]]], goal: str, wait: float, ignored: Collection[str] = ()
 ) -> Sequence[Name]:
-    """Show progress until no node is lagging or `wait` seconds have passed, and return those that still are.
+    """Show progress until all nodes have reached a goal or `wait` seconds have passed. Return those still awaited.
 
-    find_late    returns the total number of nodes, and the names of the lagging ones
-    what         follows the count in the output, such as "use the new key"
-    ignored      names that the user doesn't want to wait for
+    find_lagging    returns the total number of nodes, and the names of those that haven't reached the goal
+    goal            follows the count in the output, such as "use the new key"
+    ignored         names that the user doesn't want to wait for
     """
     deadline = time.monotonic() + wait
-    missing: Sequence[Name] = ()
+    awaited: Sequence[Name] = ()
 
     def poll_progress() -> Iterator[str]:
-        """Yield a progress line per poll, and keep `missing` current, until it is empty or time is up."""
-        nonlocal missing
+        """Update `awaited` and yield a progress line, until no node is awaited or time is up."""
+        nonlocal awaited
         while True:
-            total, late = find_late()
-            missing = [name for name in late if name.raw not in ignored]
-            line = f"[{total - len(late)}/{total}] {what}"
-            if missing:
-                line += f", waiting for {abbreviate_list(missing, MAX_NAMES)}"
+            total, lagging = find_lagging()
+            awaited = [name for name in lagging if name.raw not in ignored]
+            line = f"[{total - len(lagging)}/{total}] {goal}"
+            if awaited:
+                line += f", waiting for {abbreviate_list(awaited, MAX_NAMES)}"
             yield line
 
-            if not missing or time.monotonic() >= deadline:
+            if not awaited or time.monotonic() >= deadline:
                 return
             time.sleep(POLL_INTERVAL_S)
 
     _show_progress(poll_progress(), is_terminal=sys.stdout.isatty())
-    return missing
+    return awaited
 
 
 def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:

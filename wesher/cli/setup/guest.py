@@ -169,16 +169,18 @@ def guest_add(
         guests = _parse_file(read_guests, old_text)
         _require_unused_name(name, guests)
 
-        host, port = endpoint or (guest_link.find_public_host(daemon), 0)
+        host, wanted_port = endpoint or (guest_link.find_public_host(daemon), 0)  # port 0 means none was passed
         mesh_networks = guest_link.list_mesh_networks(daemon)
         unrouted = _find_unrouted(reach, mesh_networks)
-        reach = reach or mesh_networks
+        reach = reach or mesh_networks  # without --reach, the guest reaches the whole mesh
 
         # The first guest sets up the link, which is the WireGuard interface that all guests share.
-        text = old_text
-        if guest_link.is_dormant(old_text) or not old_text:
-            text = _make_link_text(net, reach[0].version, mesh_networks, port or _DEFAULT_PORT)
-        link = _parse_file(read_link, text)
+        is_first_guest = guest_link.is_dormant(old_text) or not old_text
+        if is_first_guest:
+            text_with_link = _make_link_text(net, reach[0].version, mesh_networks, wanted_port or _DEFAULT_PORT)
+        else:
+            text_with_link = old_text
+        link = _parse_file(read_link, text_with_link)
         guest_link.check_networks(link, net, reach)
         _check_exit_and_names(link, daemon.interface, has_exit=has_exit, has_names=names)
 
@@ -190,11 +192,11 @@ def guest_add(
         if has_exit:
             new_guest = new_guest._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
 
-        port = port or link.port
+        port = wanted_port or link.port
         settings = _format_app_settings(new_guest, private_key, link, f"{host}:{port}")
         picture = draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
 
-        new_text = add_guest(text, new_guest)
+        new_text = add_guest(text_with_link, new_guest)
         guest_link.replace_file_and_apply(old_text, new_text)
         if new_guest.names:
             # If the name server doesn't answer, the change is undone. Restoring an empty text removes the link.

@@ -66,7 +66,7 @@ def invite(*, daemon: Daemon, at: str, installer: bool) -> None:
     this command, such as WESHER_OVERLAY_NET.
     """
     if not installer:
-        _invite(daemon, at, None)
+        _invite(daemon, at, release=None)
         return
 
     if os.isatty(1):
@@ -110,10 +110,15 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     invitation = _make_invitation(answer, configured, overlay_net, contacts)
     if release is None:
         _print_token(invitation)
+        _explain_if_private(answer, contacts)
+    else:
+        _explain_if_private(answer, contacts)
+        write_installer(release, encode_token(invitation), sys.stdout.buffer)
+
+
+def _explain_if_private(answer: InvitationData, contacts: Sequence[TokenContact]) -> None:
     if _are_private(contacts):
         say(_explain_private_token(answer, contacts[0].address))
-    if release is not None:
-        write_installer(release, encode_token(invitation), sys.stdout.buffer)
 
 
 def _make_invitation(

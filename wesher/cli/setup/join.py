@@ -276,12 +276,15 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
     """Take this host through those of the steps at the top of this module that it still needs."""
     candidate = _examine_host(service, mesh)
     is_manual = isinstance(service, ManualService)  # if so, only the administrator can restart the daemon
-    if candidate.needs_new_key and candidate.status is not None and is_manual:
+    runs_with_foreign_key = candidate.needs_new_key and candidate.status is not None
+    if runs_with_foreign_key and is_manual:
         delete_node_key(service)
         name = candidate.name
         show(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
         return
-    if candidate.needs_new_key or not candidate.is_same_mesh:
+
+    becomes_new_node = candidate.needs_new_key or not candidate.is_same_mesh
+    if becomes_new_node:
         # The status and an earlier token's address range belong to the node that this host used to be.
         candidate = replace(candidate, status=None, variables={"WESHER_ADDRESS_RANGE": "", **candidate.variables})
 
@@ -294,7 +297,15 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
             _wait_for_tunnel(service, WAIT_S)
             return
 
-    # A host that has already joined is left alone, unless it is cut off or the token has something new to offer.
+    _set_up_unless_joined(mesh, candidate, has_new_contacts=has_new_contacts, has_new_range=has_new_range)
+
+
+def _set_up_unless_joined(mesh: _Mesh, candidate: _Candidate, *, has_new_contacts: bool, has_new_range: bool) -> None:
+    """Check the mesh and this host, write the settings, start the service, and wait for a tunnel.
+
+    If the host has already joined and needs no changes, merely report that. If its daemon already runs with the right
+    settings, waiting for a tunnel may be enough. The flags say what the `mesh` offers that the host lacks.
+    """
     needs_restart = _is_cut_off(mesh, candidate) or has_new_range
     needs_changes = needs_restart or has_new_contacts or candidate.needs_new_key
     if candidate.is_same_mesh and not needs_changes and _report_if_joined(candidate):
@@ -302,13 +313,14 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
         return
 
     settings = _make_settings_text(candidate)
-    if settings == candidate.former_settings and not needs_restart and _wait_for_running_daemon(candidate):
+    may_keep_daemon = settings == candidate.former_settings and not needs_restart
+    if may_keep_daemon and _wait_for_running_daemon(candidate):
         return
 
     view = _check_mesh_and_host(mesh, candidate)
     _warn_of_closed_ingress(candidate)
     _start_service(mesh, candidate, view, settings)
-    _finish_join(service, candidate.name, candidate.signing)
+    _finish_join(candidate.service, candidate.name, candidate.signing)
 
 
 def _examine_host(service: InstalledService, mesh: _Mesh) -> _Candidate:
@@ -386,8 +398,8 @@ def _make_settings_text(candidate: _Candidate) -> str:
 def _wait_for_running_daemon(candidate: _Candidate) -> bool:
     """Wait for the running daemon's first tunnel and return True, or return False if it needs a start or restart.
 
-    The daemon must run under the right name. It must also have found the mesh, unless it has only just started and only
-    the administrator could restart it.
+    A daemon is worth waiting for if it runs under the right name and has found the mesh. One that this command can't
+    restart is also given the first WAIT_S of its uptime to find the mesh.
     """
     status = candidate.status
     if status is None or status.node.name.raw != candidate.name:

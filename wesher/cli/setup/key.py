@@ -11,8 +11,9 @@ import json
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from enum import Enum
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 import click
 from click.core import ParameterSource
@@ -29,7 +30,14 @@ from wesher.common.parsing.bounded_json import to_json
 from wesher.common.wording.text import Colour, Name, abbreviate_list, format_duration, format_table
 from wesher.launcher.keys import read_key_file
 
-_Lacking = Literal["without", "not_using"]
+
+class _Goal(Enum):
+    """What a rotation waits for all nodes to do, in the words of its messages."""
+
+    HAVE_KEY = "have the new key"
+    USE_KEY = "use the new key"
+
+
 """The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""
 
 _MAX_ATTEMPTS: Final = 5
@@ -75,20 +83,20 @@ def key_list(*, as_json: bool, daemon: Daemon) -> None:
         click.echo(json.dumps(to_json(answer), indent=2))
         return
 
-    heading, *lines = format_key_list(answer)
-    rows = lines[: len(answer.keys)]
-    remarks = lines[len(answer.keys) :]
+    heading, *rows = _format_key_table(answer)
     show_text("\n".join([paint(heading, Colour.HEADING), *rows]))
-    for remark in remarks:
+    for remark in _list_key_remarks(answer):
         show(remark)
 
 
-def format_key_list(answer: Keys) -> Iterator[str]:
-    """Yield the lines of `wesher key list`: a table of keys, the nodes that lack one, and any Go nodes."""
+def _format_key_table(answer: Keys) -> Iterator[str]:
     headings = ("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")
     rows = [_make_key_row(entry, answer) for entry in answer.keys]
     yield from format_table([headings, *rows])
 
+
+def _list_key_remarks(answer: Keys) -> Iterator[str]:
+    """Yield the lines below the table of keys: the nodes that lack a key, and any Go nodes."""
     for entry in answer.keys:
         if entry.without and entry.state != "replaced":
             yield f"nodes without key {entry.fingerprint}: {abbreviate_list(entry.without, MAX_NAMES)}"
@@ -181,7 +189,7 @@ def key_rotate(
             _start_rotation(grace, daemon, dry_run=True)
             return
         rotation = _distribute_and_activate_key(grace, without, wait, daemon)
-        _wait_for_key(str(rotation.fingerprint), "not_using", "use the new key", without, wait, daemon)
+        _wait_for_key(str(rotation.fingerprint), _Goal.USE_KEY, without, wait, daemon)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
     show(f"done: the old key stays valid for {format_duration(rotation.grace)}")
@@ -213,9 +221,7 @@ def _distribute_and_activate_key(grace: float, without: tuple[str, ...], wait: f
         rotation = _start_rotation(grace, daemon, dry_run=False)
         fingerprint = str(rotation.fingerprint)
         try:
-            _wait_for_key(
-                fingerprint, lacking="without", what="have the new key", skipped=without, wait=wait, daemon=daemon
-            )
+            _wait_for_key(fingerprint, _Goal.HAVE_KEY, without, wait, daemon)
             _activate_key(fingerprint, without, wait, daemon)
             return rotation
         except _KeyReplacedError:
@@ -259,31 +265,29 @@ def _activate_key(fingerprint: str, without: tuple[str, ...], wait: float, daemo
         except CommandError:
             if time.monotonic() >= deadline:
                 raise
-            _find_lagging_nodes(fingerprint, "without", daemon)  # only to raise if the key is superseded
+            _find_lagging_nodes(fingerprint, _Goal.HAVE_KEY, daemon)  # only to raise if the key is superseded
             time.sleep(POLL_INTERVAL_S)
 
 
-def _wait_for_key(
-    fingerprint: str, lacking: _Lacking, what: str, skipped: tuple[str, ...], wait: float, daemon: Daemon
-) -> None:
-    """Show progress until the key's field `lacking` lists no nodes, apart from the `skipped` ones. `what` is the goal,
-    such as "have the new key". Raises CommandError after `wait` seconds, or if the key is superseded."""
-    find_late = partial(_find_lagging_nodes, fingerprint, lacking, daemon)
-    missing = wait_for_nodes(find_late, what, wait, skipped)
-    if missing:
-        names = abbreviate_list(missing, MAX_NAMES)
+def _wait_for_key(fingerprint: str, goal: _Goal, skipped: tuple[str, ...], wait: float, daemon: Daemon) -> None:
+    """Show progress until all nodes but the `skipped` ones have reached the `goal`. Raises CommandError after `wait`
+    seconds, or if the key is superseded."""
+    find_lagging = partial(_find_lagging_nodes, fingerprint, goal, daemon)
+    lagging = wait_for_nodes(find_lagging, goal.value, wait, skipped)
+    if lagging:
+        names = abbreviate_list(lagging, MAX_NAMES)
         raise CommandError(
-            f"not all nodes {what} after {format_duration(wait)}: {names}; run the command again to continue, or skip "
-            "a node with --without NAME"
+            f"not all nodes {goal.value} after {format_duration(wait)}: {names}; run the command again to continue, "
+            "or skip a node with --without NAME"
         )
 
 
-def _find_lagging_nodes(fingerprint: str, lacking: _Lacking, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
-    """Return the size of the mesh and the nodes that are `lacking` this key. Raises _KeyReplacedError if the key is
-    superseded."""
+def _find_lagging_nodes(fingerprint: str, goal: _Goal, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
+    """Return the size of the mesh and the nodes that haven't reached the `goal` with this key. Raises
+    _KeyReplacedError if the key is superseded."""
     answer = daemon.get(Keys)
     for key in answer.keys:
         if key.fingerprint == fingerprint and key.state != "replaced":  # a replaced key is never used again
-            lagging = key.without if lacking == "without" else key.not_using
+            lagging = key.without if goal is _Goal.HAVE_KEY else key.not_using
             return answer.size, lagging
     raise _KeyReplacedError(f"another rotation has replaced key {fingerprint}; see: sudo wesher key list")

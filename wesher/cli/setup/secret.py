@@ -37,7 +37,8 @@ def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
 
 
 def _read_input(parse: Callable[[str], object], *, is_terminal: bool) -> bytes:
-    """Read standard input until it ends, a pipe has delivered a complete secret, or Enter is followed by a pause."""
+    """Read and return standard input, up to its end. A terminal's input also ends with Enter followed by a pause, and
+    a pipe's as soon as `parse` accepts it."""
     text = b""
     while len(text) < _MAX_INPUT_BYTES:
         piece = os.read(0, 1 << 16)
@@ -47,8 +48,9 @@ def _read_input(parse: Callable[[str], object], *, is_terminal: bool) -> bytes:
 
         is_complete = _can_parse(text, parse)
         if is_terminal:
-            pause_s = _PAUSE_S if is_complete else _LONG_PAUSE_S
-            if piece.endswith(_FINAL_BYTES) and not _has_input_within(pause_s):
+            has_pressed_enter = piece.endswith(_FINAL_BYTES)
+            timeout_s = _PAUSE_S if is_complete else _LONG_PAUSE_S  # for the next line of a paste
+            if has_pressed_enter and not _has_input_within(timeout_s):
                 break
         elif is_complete:
             break

@@ -177,21 +177,24 @@ def _plan_mesh_file(
 ) -> SettingsPlan:
     """Plan the changes that give this node its settings from a mesh file.
 
-    Only a host that is in no mesh yet also takes its identity from the file. `may_open` permits a node without access
-    rules. If it is False, raises CommandError if the plan turns filtering off, or if a new host would have no rules
-    although the file has some for other nodes.
+    A host that is in no mesh yet also takes its identity (owners, overlay net and address) from the file.
+
+    `may_open` permits a node without access rules. Without it, raises CommandError if the plan turns filtering off, or
+    if a new host would have no rules although the file has some for other nodes.
     """
     name = find_own_name(settings)
     is_new = not is_member(settings)
-    identity = _select_identity(mesh, name)
-    if not is_new:
-        _warn_of_other_identity(settings, identity)
-        identity = {}
+    identity_in_file = _select_identity(mesh, name)
+    if is_new:
+        identity_changes = identity_in_file
+    else:
+        identity_changes = {}  # a member keeps its identity
+        _warn_of_other_identity(settings, identity_in_file)
 
     values = _select_own_values(mesh, settings)
     if may_open and not settings.get_explicit("allow"):
         values.setdefault(ALLOW, "")  # an empty variable records that the node is open on purpose
-    plan = plan_changes(unit, file, identity, values)
+    plan = plan_changes(unit, file, identity_changes, values)
     if may_open:
         return plan
 
@@ -229,18 +232,17 @@ def _carry_out(
     lines = list(_describe_changes(plan))
     if not check and _adds_empty_allow(plan):
         lines.append("allow: stays empty on purpose, so every node can reach every port")
+
     if not lines:
         show(_UNCHANGED)
-    elif check:
-        show("\n".join(lines))
-
-    for warning in review(plan, may_relay, force=force):
-        warn(warning)
-    if not lines:
+        _review_and_warn(plan, may_relay, force=force)
         return
     if check:
+        show("\n".join(lines))
+        _review_and_warn(plan, may_relay, force=force)
         sys.exit(4)
 
+    _review_and_warn(plan, may_relay, force=force)
     outcome = _apply_with_progress(unit, file, plan, force=force)
     show("\n".join([*lines, outcome.text]))
     for warning in outcome.warnings:
@@ -249,6 +251,11 @@ def _carry_out(
         _warn_of_host_firewall(plan)
     if outcome.affects_forwarding:
         update_forwarding()
+
+
+def _review_and_warn(plan: SettingsPlan, may_relay: Callable[[str], bool], *, force: bool) -> None:
+    for warning in review(plan, may_relay, force=force):
+        warn(warning)
 
 
 def _adds_empty_allow(plan: SettingsPlan) -> bool:
