@@ -214,7 +214,10 @@ def _format_full_status(
     status: NodeStatus, max_width: int | None, *, access_rules: str, admitted: str, approval: str
 ) -> Iterator[Line]:
     """Yield the lines of `format_status`, followed by what the public view lacks: approvals, warnings about subnets,
-    and this node's guests. `approval` is the result of `_describe_approval`."""
+    and this node's guests.
+
+    `approval` holds the arguments of wesher-owner with which a second owner can approve this node, if there are any.
+    """
     yield from format_status(status, max_width, access_rules=access_rules, admitted=admitted)
     if approval:
         yield from wrap(f"another owner can approve this node too, with: wesher-owner {approval}", max_width)
@@ -423,7 +426,7 @@ def _check_firewall(
 
     problems = []
     warnings = []
-    has_owner = status.node.approved is not None
+    has_owner = status.node.approved is not None  # with an owner, it is True or False
     for severity, text in ingress.judge(rules, has_owner=has_owner, is_gateway=bool(status.routes)):
         if severity is Severity.PROBLEM:
             problems.append(text)
@@ -590,22 +593,29 @@ def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus | PublicStatus) 
         return URGENCY["failed"], (subnet, "none", absence)
 
     states = {peer.name: peer.state for peer in status.peers}
-    gateway = _describe_gateway(accepted.gateway, states, is_unhealthy=accepted.unhealthy)
-    other_gateways = [_describe_gateway(other.name, states, is_unhealthy=other.unhealthy) for other in accepted.others]
+    faults = _list_gateway_faults(accepted.gateway, states, is_unhealthy=accepted.unhealthy)
+    gateway = _describe_gateway(accepted.gateway, faults)
+    urgency = URGENCY["suspect"] if faults else URGENCY["alive"]
 
-    has_fault = gateway != str(accepted.gateway)  # a description is the bare name unless it lists faults
-    urgency = URGENCY["suspect"] if has_fault else URGENCY["alive"]
+    other_gateways = []
+    for other in accepted.others:
+        other_faults = _list_gateway_faults(other.name, states, is_unhealthy=other.unhealthy)
+        other_gateways.append(_describe_gateway(other.name, other_faults))
     return urgency, (subnet, gateway, abbreviate_list(other_gateways) or "-")
 
 
-def _describe_gateway(name: Name, states: Mapping[Name, str], *, is_unhealthy: bool) -> str:
-    """Return a gateway's name, followed by any faults, as in `gw1 (unhealthy, suspect)`."""
+def _list_gateway_faults(name: Name, states: Mapping[Name, str], *, is_unhealthy: bool) -> list[str]:
     faults = []
     if is_unhealthy:
         faults.append("unhealthy")
     state = states.get(name, "alive")
     if state != "alive":
         faults.append(state)
+    return faults
+
+
+def _describe_gateway(name: Name, faults: list[str]) -> str:
+    """Return a gateway's name, followed by any faults, as in `gw1 (unhealthy, suspect)`."""
     return f"{name} ({', '.join(faults)})" if faults else str(name)
 
 

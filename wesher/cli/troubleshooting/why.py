@@ -129,9 +129,7 @@ def _examine(
     Raises CommandError if there is an `other`, and either of the two is a guest or has a port.
     """
     guests = [*_list_own_guests(status), *parse_guests(daemon.settings.get_text("guests"))]
-    guest = _find_guest(status, guests, node) if node else None
-    if guest is None and other:
-        guest = _find_guest(status, guests, other)
+    guest = _find_named_guest(status, guests, node, other)
 
     if guest is not None:
         if other is not None:
@@ -167,6 +165,18 @@ def _list_own_guests(status: NodeStatus) -> list[GuestAddress]:
         if isinstance(address, IPv4Address) and any(address in route.subnet for route in status.routes):
             guests.append(GuestAddress(entry["name"], address))
     return guests
+
+
+def _find_named_guest(
+    status: NodeStatus, guests: list[GuestAddress], node: str, other: str | None
+) -> GuestAddress | None:
+    """Return the guest that `node` or else `other` refers to, or None if neither is one of the `guests`."""
+    for target in (node, other):
+        if target:
+            guest = _find_guest(status, guests, target)
+            if guest is not None:
+                return guest
+    return None
 
 
 def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> GuestAddress | None:

@@ -43,8 +43,9 @@ def format_graph_as_dot(answer: GraphReport) -> Iterator[str]:
         label = quote_dot(shorten(str(name), _MAX_LABEL_CHARS))
         yield f"  n{number} [label={label}{style}];"
 
-    # The thick edges of missing links come last, so that they are drawn on top.
-    yield from sorted(_format_edges(graph), key=lambda edge: "penwidth=3" in edge)
+    # The thick edges come last, so that they are drawn on top.
+    for pair in sorted(_list_drawn_pairs(graph), key=_is_drawn_thick):
+        yield _format_edge(graph, pair)
     yield "}"
 
 
@@ -53,8 +54,8 @@ def quote_dot(text: str) -> str:
     return '"' + text.replace("&", "&amp;").replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _format_edges(graph: Graph) -> Iterator[str]:
-    """Yield an edge for each pair in the same partition, provided that both have reported or one sees the other."""
+def _list_drawn_pairs(graph: Graph) -> Iterator[Pair]:
+    """Yield each pair in the same partition, provided that both have reported or one sees the other."""
     partition_by_name = {}
     for number, names in enumerate(graph.find_partitions()):
         for name in names:
@@ -64,7 +65,12 @@ def _format_edges(graph: Graph) -> Iterator[str]:
         if partition_by_name[pair.first] != partition_by_name[pair.second]:
             continue
         if pair.first_sees_second or pair.second_sees_first is not None:
-            yield _format_edge(graph, pair)
+            yield pair
+
+
+def _is_drawn_thick(pair: Pair) -> bool:
+    """Return whether the pair's link is missing: one doesn't see the other, or they have had no handshake."""
+    return _choose_colour(pair) in (RED, ORANGE)
 
 
 def _format_edge(graph: Graph, pair: Pair) -> str:
@@ -80,7 +86,7 @@ def _format_edge(graph: Graph, pair: Pair) -> str:
     colour = _choose_colour(pair)
     direction = "forward" if is_one_way else "none"
     style = "solid" if have_both_reported else "dashed"
-    width = 3 if colour in (RED, ORANGE) else 1
+    width = 3 if _is_drawn_thick(pair) else 1
     label = quote_dot(_format_handshake_age(pair))
     return f'  n{tail} -> n{head} [dir={direction}, style={style}, color="{colour}", penwidth={width}, label={label}];'
 

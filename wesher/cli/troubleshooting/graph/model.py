@@ -95,8 +95,10 @@ class Graph:
         )
 
     def find_partitions(self) -> list[set[Name]]:
-        """Group the nodes so that none sees a node in another group. The last group, which may be empty, collects all
-        the isolated nodes."""
+        """Return the groups of nodes that are linked, directly or through others, because one sees the other.
+
+        A node without any link gets no group of its own. All such nodes share one more group, which comes last and
+        may be empty."""
         group_by_name = {name: {name} for name in self.names}
         for pair in self.pairs():
             is_linked = pair.first_sees_second or pair.second_sees_first

@@ -96,14 +96,18 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
     pairs = list(graph.pairs())
     pairs_with_handshake = [pair for pair in pairs if pair.handshake_age_s is not None]
     old_pairs = [pair for pair in pairs_with_handshake if not pair.has_recent_handshake]
-    idle_count = 0
-    max_listed = min(_MAX_OLD_HANDSHAKES, len(pairs_with_handshake) // 10)
-    if len(old_pairs) > max_listed:
-        # So many old handshakes mean that the mesh is idle, so they are only counted.
-        idle_count = len(old_pairs)
-        old_pairs = []
 
-    yield from _format_differences(graph, pairs, old_pairs, max_width)
+    # A few old handshakes are listed. Many of them mean that the mesh is idle, and are merely counted.
+    max_listed = min(_MAX_OLD_HANDSHAKES, len(pairs_with_handshake) // 10)
+    is_mesh_idle = len(old_pairs) > max_listed
+    if is_mesh_idle:
+        listed_old_pairs = []
+        idle_count = len(old_pairs)
+    else:
+        listed_old_pairs = old_pairs
+        idle_count = 0
+
+    yield from _format_differences(graph, pairs, listed_old_pairs, max_width)
     yield _summarise(graph, pairs)
     if len(graph.names) <= MAX_MATRIX_MEMBERS:
         yield from _draw_matrix(graph, pairs, max_width)
