@@ -252,15 +252,17 @@ def _check_guest(guest: GuestAddress, options: StartOptions) -> None:
     accepted_subnet = next((subnet for subnet in options.accept_routes if guest.address in subnet.network), None)
     is_accepted = accepted_subnet is not None
     is_advertised = any(guest.address in route.network for route in options.routes)
-    if is_accepted == is_advertised:  # both or neither
+    is_in_exactly_one = is_accepted != is_advertised
+    if not is_in_exactly_one:
         raise ValueError(
             f"--guests: {guest} must be in a subnet of either --accept-routes or --routes; list its network in one"
         )
-    if accepted_subnet is None:
+    if accepted_subnet is None:  # this node serves the guest itself
         return
 
     has_wildcard = any("*" in name for name in accepted_subnet.gateways)
-    if has_wildcard or not accepted_subnet.gateways:
+    is_accepted_from_any_node = not accepted_subnet.gateways
+    if has_wildcard or is_accepted_from_any_node:
         raise ValueError(
             f"--guests: other nodes could pose as {guest.name}; accept its network only from the node that "
             f"serves it, as in --accept-routes {accepted_subnet.network}=hub1"
