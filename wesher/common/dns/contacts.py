@@ -19,13 +19,20 @@ from wesher.common.dns.transport import ask_in_turn
 from wesher.common.host.files import read_text
 
 
+class _NoResponse(TimeoutError):
+    """No resolver has responded to a query."""
+
+
 def ask_name_servers(host: str, *, ignored: Address) -> list[Address]:
     """Return the addresses that the DNS has for `host`, other than `ignored`. This blocks while the servers answer."""
     with suppress(OSError):
         upstreams = files.read_upstreams(may_list_directories=False)  # which the agent's sandbox forbids
         resolvers = list(dict.fromkeys(upstreams + files.read_resolvers()))
         for name in _expand(host):
-            answers = _ask(resolvers, name, version=4) + _ask(resolvers, name, version=6)
+            # If the first query times out, that ends the whole search, since other names would fare no better.
+            answers = _ask(resolvers, name, version=4)
+            with suppress(_NoResponse):
+                answers += _ask(resolvers, name, version=6)
             addresses = [address for address in answers if address != ignored]
             if addresses:
                 return addresses
@@ -51,19 +58,14 @@ def _read_search_domains() -> list[str]:
 
 
 def _ask(resolvers: list[files.Resolver], name: str, version: int) -> list[Address]:
-    """Return the addresses of this IP version that the `resolvers` have for `name`.
-
-    If no resolver responds, the result is empty for IPv6. For IPv4, which is asked first, this raises TimeoutError to
-    end the whole search, since other names would fare no better.
-    """
+    """Return the addresses of this IP version that the `resolvers` have for `name`. Raises _NoResponse if none of
+    them responds."""
     message = encode_query(name, version, secrets.randbits(16))
     query = parse_query(message)
     if query is None:  # the name is too long
         return []
 
     response = ask_in_turn(query, message, socket.SOCK_DGRAM, resolvers, lambda candidate: not candidate.is_failure)
-    if response is not None:
-        return list(response.addresses)
-    if version == 4:
-        raise TimeoutError
-    return []
+    if response is None:
+        raise _NoResponse
+    return list(response.addresses)

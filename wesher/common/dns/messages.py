@@ -84,19 +84,19 @@ def parse_response(query: Query, message: bytes) -> Response | None:
         return None
 
     code = rcode.from_flags(header_flags, 0)
-    is_unknown_name = code == rcode.NXDOMAIN
-    if code == rcode.NOERROR:
-        # An empty answer that is neither authoritative nor from a recursive server only means "ask somebody else".
-        is_failure = not records and not header_flags & (flags.AA | flags.RA)
-    else:
-        is_failure = not is_unknown_name
+    is_error = code not in (rcode.NOERROR, rcode.NXDOMAIN)
+
+    # An empty answer that is neither authoritative nor from a recursive server only means "ask somebody else".
+    is_empty_answer = code == rcode.NOERROR and not records
+    is_authoritative_or_recursive = bool(header_flags & (flags.AA | flags.RA))
+    is_referral = is_empty_answer and not is_authoritative_or_recursive
 
     return Response(
         message,
-        is_failure=is_failure,
+        is_failure=is_error or is_referral,
         addresses=addresses,
         has_alias=any(kind == rdatatype.CNAME for kind, _ in records),
-        is_unknown_name=is_unknown_name,
+        is_unknown_name=code == rcode.NXDOMAIN,
     )
 
 

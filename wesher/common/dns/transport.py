@@ -36,9 +36,8 @@ def ask_in_turn(
     last_response = None
     deadline = time.monotonic() + _TIMEOUT_S
 
-    # `awaited.get_map()` has the sockets of the resolvers that have been asked, and have neither responded nor failed.
     with ExitStack() as sockets, selectors.PollSelector() as awaited:
-        while (unasked or awaited.get_map()) and time.monotonic() < deadline:
+        while (unasked or _is_any_response_pending(awaited)) and time.monotonic() < deadline:
             if unasked:
                 resolver = unasked.pop(0)
                 try:
@@ -55,6 +54,11 @@ def ask_in_turn(
                     return response
                 last_response = response
     return last_response
+
+
+def _is_any_response_pending(awaited: selectors.BaseSelector) -> bool:
+    """Return whether some resolver has been asked, and has neither responded nor failed yet."""
+    return bool(awaited.get_map())
 
 
 def _await_responses(awaited: selectors.BaseSelector, query: Query, wait_s: float) -> Iterator[Response]:
