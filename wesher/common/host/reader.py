@@ -36,7 +36,7 @@ from wesher.common.output.screen import measure_width
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-_NUMBER_BYTES: Final = 4
+_FUNCTION_NUMBER_BYTES: Final = 4
 _MAX_RECORD_BYTES: Final = 1 << 15
 
 _MAX_THREADS: Final = 32  # `status --check` has at most twelve pings in flight
@@ -55,6 +55,11 @@ class _Delegated(NamedTuple):
     is_slow: bool
 
 
+class _ForkResult(NamedTuple):
+    is_child: bool
+    child_exit_status: int = 0  # only the parent learns it
+
+
 class _Channel:
     """The reader's connection to root, which offers the first `count` delegated functions."""
 
@@ -67,7 +72,7 @@ class _Channel:
         """Have root call the delegated function `number` with `record`, and return its result or raise its exception.
         Several threads can wait at once, because each result arrives on a socket of its own."""
         with self._lock:
-            self._connection.send(number.to_bytes(_NUMBER_BYTES) + record)
+            self._connection.send(number.to_bytes(_FUNCTION_NUMBER_BYTES) + record)
             _, reply_fds, _, _ = socket.recv_fds(self._connection, 1, 1)
         if not reply_fds:  # root's process has been killed
             os._exit(1)
@@ -167,11 +172,11 @@ def drop_root_after_opening() -> Iterator[None]:
         return
 
     _process.needs_reader = False
-    reader_status = _fork(_process.late_imports)
-    if reader_status is not None:  # this is root's process
-        sys.exit(reader_status)
+    fork = _fork(_process.late_imports)
+    if not fork.is_child:
+        sys.exit(fork.child_exit_status)
 
-    _process.is_opening = True
+    _process.is_opening = True  # meanwhile, the stand-ins from `delegate` make their calls in this process
     try:
         yield
     finally:
@@ -193,11 +198,12 @@ def call_in_reader(function: Callable[[], bytes]) -> bytes:
     results: list[bytes] = []
     send_to_root = delegate_with_record(results.append)
     with _exit_if_reader():
-        is_reader = _fork(()) is None
-        if is_reader:
+        fork = _fork(late_imports=())
+        if fork.is_child:
             _drop_root()
             send_to_root(function())
 
+    # Only root's process gets here, and the reader has exited by now.
     if not results:
         raise UserError("the process that reads the agent's data has failed; please report this")
     return results[0]
@@ -211,9 +217,9 @@ def _is_reader() -> bool:
     return _process.channel is not None
 
 
-def _fork(late_imports: Sequence[str]) -> int | None:
-    """Fork a reader. In the child, return None, with root's privileges still intact. In the parent, serve the reader's
-    requests until it exits, and return its exit status. Raises UserError if the fork fails."""
+def _fork(late_imports: Sequence[str]) -> _ForkResult:
+    """Fork a reader. The child returns at once, with root's privileges still intact. The parent serves the child's
+    requests, and returns when the child has exited. Raises UserError if the fork fails."""
     _import_ahead(late_imports)
     try:
         roots_end, readers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -228,10 +234,11 @@ def _fork(late_imports: Sequence[str]) -> int | None:
         with _exit_on_failure():
             roots_end.close()
             _detach(readers_end.fileno(), interrupt_read_fd)
-        return None
+        return _ForkResult(is_child=True)
 
     readers_end.close()
-    return _serve_until_exit(pid, roots_end, interrupt_read_fd, interrupt_write_fd)
+    exit_status = _serve_until_exit(pid, roots_end, interrupt_read_fd, interrupt_write_fd)
+    return _ForkResult(is_child=False, child_exit_status=exit_status)
 
 
 def _import_ahead(late_imports: Sequence[str]) -> None:
@@ -303,8 +310,11 @@ def _exit_on_failure() -> Iterator[None]:
 
 @contextmanager
 def _exit_if_reader() -> Iterator[None]:
-    """Exit at the end of the block if this process is a reader by then, so that it can't run on into code that is
-    root's. The exit status is 0 if the block ends normally, the number in a SystemExit, and otherwise 1."""
+    """Make a reader that was forked within the block exit at the end of it, so that it can't run on into root's code.
+    Root's process leaves the block as usual.
+
+    The reader's exit status is 0 if the block ends normally, the number in a SystemExit, and 1 for any other exception.
+    """
     status = 1
     try:
         yield
@@ -313,7 +323,7 @@ def _exit_if_reader() -> Iterator[None]:
         if isinstance(failure, SystemExit) and isinstance(failure.code, int):
             status = failure.code
         elif _is_reader() and not isinstance(failure, KeyboardInterrupt):
-            traceback.print_exc()
+            traceback.print_exc()  # os._exit, below, ends the reader before Python can print it
         raise
     finally:
         if _is_reader():
@@ -373,14 +383,14 @@ def _serve_until_exit(pid: int, connection: socket.socket, interrupt_read_fd: in
 
 
 def _serve(connection: socket.socket) -> None:
-    """Run the reader's requests until it exits (OSError or an empty read), or asks for a function that doesn't exist
-    (IndexError). A request is the index of a delegated function, followed by its argument, the record."""
+    """Answer the reader's requests until it exits, or asks for a function that doesn't exist. A request is the number
+    of a delegated function, followed by its argument, the record."""
     offered = list(_delegated)
-    with suppress(OSError, IndexError):
-        while request := connection.recv(_NUMBER_BYTES + _MAX_RECORD_BYTES):
-            function_index = int.from_bytes(request[:_NUMBER_BYTES])
-            record = request[_NUMBER_BYTES:]
-            function, is_slow = offered[function_index]
+    with suppress(OSError, IndexError):  # the reader is gone, or has sent a number that is not in `offered`
+        while request := connection.recv(_FUNCTION_NUMBER_BYTES + _MAX_RECORD_BYTES):
+            function_number = int.from_bytes(request[:_FUNCTION_NUMBER_BYTES])
+            record = request[_FUNCTION_NUMBER_BYTES:]
+            function, is_slow = offered[function_number]
 
             # Each request gets a socket of its own for the result.
             reply, readers_end = socket.socketpair()

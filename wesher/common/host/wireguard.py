@@ -18,6 +18,8 @@ _LAST_HANDSHAKE: Final = 6
 _RX_BYTES: Final = 7
 _TX_BYTES: Final = 8
 
+_NO_ENDPOINT: Final = ":0"  # no host, and port 0
+
 
 class Backend(IntEnum):
     """Which implementation of WireGuard carries the tunnels."""
@@ -105,8 +107,8 @@ def _parse_section(section: bytes, /) -> PeerStatus:
     if len(public_key) != 32:
         raise ValueError("the public key has the wrong length")
 
-    # An endpoint looks like 192.0.2.1:51820 or [fe80::1%eth0]:51820. A peer without one gets no host, and port 0.
-    host, _, port = fields.get("endpoint", ":0").rpartition(":")
+    # An endpoint looks like 192.0.2.1:51820 or [fe80::1%eth0]:51820.
+    host, _, port = fields.get("endpoint", _NO_ENDPOINT).rpartition(":")
     endpoint = None
     if host:
         address, _, _zone = host.strip("[]").partition("%")
