@@ -45,16 +45,18 @@ def request_view(path: str, timeout_s: float, max_bytes: int) -> bytes | None:
     old_line = _read_line(path, max_bytes)  # opening the file asks the agent for a new line
 
     line = old_line
-    while line != STARTING:
+    while True:
+        if line == STARTING:
+            return None
         if line != old_line:
-            body = _decode_view(line)
-            if body:
-                return body
+            view = _decode_view(line)
+            if view:  # otherwise, the new line has no complete view yet
+                return view
+
         if time.monotonic() >= deadline:
             raise TimeoutError
         time.sleep(_POLL_INTERVAL_S)
         line = _read_line(path, max_bytes)
-    return None
 
 
 def _decode_view(line: bytes) -> bytes | None:
