@@ -207,9 +207,8 @@ def read_guest_sections(
 
         for key, value in (("public-key", guest.public_key), ("address", guest.address)):
             with locate(name, key):
-                holder = holders.get(value, name)
-                if holder != name:
-                    raise ValueError(f"{name} and {holder} have the same {key}")
+                if value in holders and holders[value] != name:
+                    raise ValueError(f"{name} and {holders[value]} have the same {key}")
             holders[value] = name
     return guests
 

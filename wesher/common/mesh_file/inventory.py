@@ -340,20 +340,22 @@ def _take_login(table: dict[str, Any]) -> Login | None:
     destination = table.pop("ssh", None)
     needs_root_by_default = "kubectl" not in table
     needs_root = table.pop("sudo", needs_root_by_default)
-    # The remaining keys (podman, docker, kubectl and unit) say where on that host the node runs.
-    places = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
+    # With "ssh" and "sudo" removed, this leaves podman, docker, kubectl and unit: what runs the node on its host.
+    runners = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
 
-    is_container = any(key != "unit" for key in places)
+    is_container = "podman" in runners or "docker" in runners or "kubectl" in runners
     is_sudo_valid = needs_root is True or (needs_root is False and is_container)  # the file may have any type here
-    if len(places) > 1 or not is_sudo_valid:
+    if len(runners) > 1 or not is_sudo_valid:
         raise ValueError(
             "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
         )
 
-    if not places:
-        return None if destination is False else Login(check_destination(destination))
+    if not runners:
+        if destination is False:
+            return None
+        return Login(check_destination(destination))
 
-    key, value = places.popitem()  # the only one
+    key, value = runners.popitem()  # the only one
     if key == "unit":
         unit = _require_text("unit", value, _UNIT, 'a service such as "wesher@lab"')
         _, _, instance = unit.partition("@")

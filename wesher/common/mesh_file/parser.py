@@ -131,16 +131,16 @@ class MeshFile:
         accepts that route, but only via the serving node. WireGuard then drops packets with a guest's address from any
         other node, so none can pose as a guest.
         """
-        admitted = self.select_guests(node_name)
-        if admitted:
-            yield "guests", describe_value(tuple(admitted))
+        admitted_guests = self.select_guests(node_name)
+        if admitted_guests:
+            yield "guests", describe_value(tuple(admitted_guests))
 
-        serving_nodes = {self.inventory.guests[guest.name].via for guest in admitted}
-        for via, served in self.inventory.guest_nets.items():
-            if via.lower() == node_name.lower():
-                yield "routes", str(served.net)
-            elif via in serving_nodes:
-                yield "accept-routes", f"{served.net}={via}"
+        nodes_serving_admitted = {self.inventory.guests[guest.name].via for guest in admitted_guests}
+        for serving_node, guest_net in self.inventory.guest_nets.items():
+            if serving_node.lower() == node_name.lower():
+                yield "routes", str(guest_net.net)
+            elif serving_node in nodes_serving_admitted:
+                yield "accept-routes", f"{guest_net.net}={serving_node}"
 
     def select_guests(self, node_name: str) -> list[GuestAddress]:
         """Return the guests to which the node opens any port."""
@@ -209,21 +209,25 @@ class MeshFile:
 
         The `names` count as nodes, and the `former_guests` as guests, in addition to those that the file lists.
         """
-        guests = {*self.inventory.guests, *former_guests}
-        known = [*self.inventory.nodes, *names]
+        guest_names = {*self.inventory.guests, *former_guests}
+        node_names = [*self.inventory.nodes, *names]
 
-        def is_known(patterns: Sequence[str]) -> bool:
-            return any(overlaps(patterns, name) for name in known)
+        def matches_a_node(patterns: Sequence[str]) -> bool:
+            return any(overlaps(patterns, name) for name in node_names)
 
         for section in self.sections:
-            if not section.assertions or not section.patterns:
+            is_empty_group = not section.patterns
+            if is_empty_group or not section.assertions:
                 continue
+
             title = section.title
-            if not is_known(section.patterns):
-                yield f'the section ["{title}"] has assertions, but matches no node{suggest(title, known)}'
+            if not matches_a_node(section.patterns):
+                yield f'the section ["{title}"] has assertions, but matches no node{suggest(title, node_names)}'
             for source in section.list_asserted_sources():
-                if "*" not in source and source not in guests and not is_known([source]):
-                    yield f'{source} in an assertion of ["{title}"] is not a node{suggest(source, known)}'
+                if "*" in source or source in guest_names:  # a pattern may match a node that joins later
+                    continue
+                if not matches_a_node([source]):
+                    yield f'{source} in an assertion of ["{title}"] is not a node{suggest(source, node_names)}'
 
 
 def list_subnets(routes: str) -> list[Network]:
@@ -355,19 +359,20 @@ def _format_value(name: str, value: object, inventory: Inventory) -> str:
     is_flag = option.metavar is None
     is_access_rules = name == "allow" and value != ""  # "" restores the default, as for any other setting
 
-    match value:
-        case bool() if is_flag:
-            text = "1" if value else ""
-        case str() | list() if is_access_rules:
-            text = _format_rules(value, inventory)
-        case str() | int() | float() if not isinstance(value, bool):  # a bool would pass for an int
-            text = str(value)
-        case []:
-            raise ValueError(f'{name} is an empty list; for the default, which has no items, write ""')
-        case list() if is_list(option):
-            text = ",".join(require_list(name, value))
-        case _:
+    if isinstance(value, bool):  # first, because a bool would pass for an int
+        if not is_flag:
             raise ValueError(f"{name} must be {_describe_form(option)}")
+        text = "1" if value else ""
+    elif is_access_rules and isinstance(value, str | list):
+        text = _format_rules(value, inventory)
+    elif isinstance(value, str | int | float):
+        text = str(value)
+    elif value == []:
+        raise ValueError(f'{name} is an empty list; for the default, which has no items, write ""')
+    elif isinstance(value, list) and is_list(option):
+        text = ",".join(require_list(name, value))
+    else:
+        raise ValueError(f"{name} must be {_describe_form(option)}")
 
     check_value(option, text)
     return text
@@ -406,23 +411,23 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
     for section in file.sections:
         for kind, assertion in section.assertions:
             with locate(section.title, kind):
-                _check_assertion(file, section, assertion, is_allowed=kind == "must-allow")
+                _check_assertion(file, section, assertion, is_must_allow=kind == "must-allow")
 
 
-def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_allowed: bool) -> None:
-    """Raise ValueError unless the assertion holds on every node of `section`. `is_allowed` is True for must-allow, and
-    False for must-deny.
+def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_must_allow: bool) -> None:
+    """Raise ValueError unless the assertion, a must-allow or a must-deny, holds on every node of `section`.
 
-    It must hold for every name that a pattern matches, because a token may admit nodes that the file doesn't list.
-    Such a node may even have a guest's name, so those names aren't skipped.
+    A token may admit nodes that the file doesn't list, even under a guest's name. So the assertion must hold for every
+    possible name that its patterns and the section's patterns match.
 
-    If two patterns overlap, one contains the other (db* and db1*). So instead of every name, it is enough to try the
-    patterns of the section and the assertion, and the narrower ones in other sections and in rules.
+    Those names can't be listed, so each `node` and `source` below may be a pattern that stands for them. Besides db*
+    itself, it is enough to try each narrower pattern, such as db1*, that a section or a rule mentions. Two patterns
+    never overlap in any other way.
     """
     for node in _list_nodes_to_try(file, section):
         rules = file.select_rules(node)
         sources = _list_sources_to_try(file, node, rules, assertion)
-        if is_allowed:
+        if is_must_allow:
             _check_is_routed(file, node, assertion.destination)
             wrong_sources = [source for source in sources if not allows_all(rules, source, assertion)]
         else:
@@ -430,7 +435,7 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
 
         if wrong_sources:
             source = wrong_sources[0]
-            access = _describe_wrong_access(assertion, is_allowed=is_allowed)
+            access = _describe_wrong_access(assertion, is_must_allow=is_must_allow)
             cause = "" if rules else ", which has no access rules"
             raise ValueError(f"the assertion fails: {source} {access} on {node}{cause}{_make_hint(file, source, node)}")
 
@@ -458,10 +463,10 @@ def _list_sources_to_try(file: MeshFile, node: str, rules: Rules, assertion: Acc
     return sources
 
 
-def _describe_wrong_access(assertion: AccessRule, *, is_allowed: bool) -> str:
+def _describe_wrong_access(assertion: AccessRule, *, is_must_allow: bool) -> str:
     """Return what a source that fails the assertion can or cannot do."""
     target = describe_target(assertion)
-    if is_allowed:
+    if is_must_allow:
         return f"cannot reach {target}"
     return "can reach " + target.replace("every port", "a port")
 
