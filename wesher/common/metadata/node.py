@@ -283,13 +283,14 @@ def check_room_for_token(subnets: Sequence[Network]) -> None:
     )
 
     # Leave out subnets from the end until the metadata fits.
-    fitting = len(subnets)
-    while len(encode(replace(largest, networks=largest.networks[:fitting]))) > MAX_SENT_META_BYTES:
-        fitting -= 1
-    if fitting < len(subnets):
+    while len(encode(largest)) > MAX_SENT_META_BYTES:
+        largest = replace(largest, networks=largest.networks[:-1])
+
+    fitting_count = len(largest.networks)
+    if fitting_count < len(subnets):
         raise ValueError(
             f"--routes does not fit in the {MAX_SENT_META_BYTES} bytes that a node can advertise, next to a "
-            f"token's certificate; keep only the first {fitting} subnets, or merge some"
+            f"token's certificate; keep only the first {fitting_count} subnets, or merge some"
         )
 
 
