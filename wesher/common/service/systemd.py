@@ -46,7 +46,7 @@ _Settings = Mapping[str, Any]
 _SHOW_TIMEOUT_S: Final = 2.0
 
 _STATES: Final = {
-    "new": "is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl enable --now {name}",
+    "not-enabled": "is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl enable --now {name}",
     "inactive": "is inactive; start it with: sudo systemctl start {name}",
     "failed": "has failed; see sudo journalctl -u {name}, then start it with: sudo systemctl start {name}",
     "restarting": "has failed, and systemd is about to start it again; see why: sudo journalctl -u {name}",
@@ -79,18 +79,22 @@ class Service:
         return Settings({**self.variables, **self.arguments})
 
 
-def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
+def _keep_text(text: str) -> str:
+    return text
+
+
+def read_service(name: str, edit: Callable[[str], str] = _keep_text) -> Service:
     """Return the service `name`, with or without `.service`, combined with its helper's service if it has one.
 
-    `edit` gets the text of each environment file, and returns the text to use; the default changes nothing. Raises
-    NoUnit if the options can't be determined, or UserError for a reserved name.
+    `edit` gets the text of each environment file, and returns the text to use. Raises NoUnit if the options can't
+    be determined, or UserError for a reserved name.
     """
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
 
     properties = read_properties(name)
-    words, variables = read_command(properties, edit)
+    words, variables = read_command(properties, edit)  # its command line and its environment
 
     helper_properties = None
     helper_words: list[str] = []
@@ -110,7 +114,7 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
         variables.setdefault("WESHER_CLUSTER_KEY_FILE", key_credential)
 
     return Service(
-        words=[word for word in words if word != "agent"],
+        words=[word for word in words if word != "agent"],  # without the subcommand
         variables={variable: value for variable, value in variables.items() if variable.startswith("WESHER_")},
         settings=properties,
         helper=helper_properties,
@@ -359,10 +363,11 @@ def describe_service(service: Mapping[str, str]) -> str:
     if service.get("SubState") == "auto-restart":
         state = "restarting"
     elif state == "inactive" and service["UnitFileState"] != "enabled":
-        # systemd reports any wesher@NAME as loaded, even a misspelled one, so this one counts as not installed.
+        # systemd reports any wesher@NAME as loaded, even if NAME is misspelled. So an instance that is neither running
+        # nor enabled counts as not installed.
         if "@" in name:
             return ""
-        state = "new"  # starting it would create a new mesh
+        state = "not-enabled"  # its advice mentions `wesher join`, because simply starting it would create a new mesh
 
     text = _STATES.get(state, _IN_TRANSITION).format(name=name, state=state)
     return f"{name}.service {text}"
