@@ -32,7 +32,7 @@ replaces the last one. A lower key is refused, and never gets the last free slot
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from hashlib import sha256
@@ -265,19 +265,21 @@ def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()
     if all(key.seconds_left is None for key in keys.held):
         return keys
 
-    places = {key_fingerprint: place for place, key_fingerprint in enumerate(needed)}
-    last_place = len(places)
-    by_need = sorted(keys.held, key=lambda key: places.get(key.fingerprint, last_place))
+    position_by_fingerprint = {key_fingerprint: position for position, key_fingerprint in enumerate(needed)}
+    unneeded_position = len(position_by_fingerprint)
+    most_needed_first = sorted(
+        keys.held, key=lambda key: position_by_fingerprint.get(key.fingerprint, unneeded_position)
+    )
 
     held = []
     dropped = list(keys.dropped)
-    for key in by_need:
-        seconds_left = _count_down(key, seconds, is_needed=key.fingerprint in places)
+    for key in most_needed_first:
+        seconds_left = _count_down(key, seconds, is_needed=key.fingerprint in position_by_fingerprint)
         if seconds_left == 0:
             dropped.append(DroppedKey(key.fingerprint, key.phase))
         else:
             held.append(replace(key, seconds_left=seconds_left))
-    return ClusterKeys(tuple(held), _trim_dropped_keys(dropped, held=set()))
+    return ClusterKeys(tuple(held), _trim_dropped_keys(dropped))
 
 
 def _count_down(key: HeldKey, seconds: float, *, is_needed: bool) -> float | None:
@@ -297,42 +299,54 @@ def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterK
     held_fingerprints = {key.fingerprint for key in held}
     ring = ClusterKeys(held, _trim_dropped_keys(keys.dropped, held_fingerprints))
     primary = ring.primary
-    lifetimes = {KeyRole.PRIMARY: None, KeyRole.PENDING: UNUSED_KEY_LIFETIME_S, KeyRole.RETIRING: float(primary.grace)}
 
     timed_keys = []
     for key in ring.held:
         role = _get_role(key, primary)
-        running_timer = running_timers.get((key.key, role))  # None if the key is new, or had another role
-        # The shorter of the two applies. The primary key has neither, and so never expires.
-        limits = [limit for limit in (running_timer, lifetimes[role]) if limit is not None]
-        timed_keys.append(replace(key, seconds_left=min(limits, default=None)))
+        seconds_left = running_timers.get((key.key, role))  # None if the key is new, had another role, or is primary
+        if role is KeyRole.PENDING:
+            seconds_left = _start_or_cap_timer(seconds_left, UNUSED_KEY_LIFETIME_S)
+        elif role is KeyRole.RETIRING:
+            seconds_left = _start_or_cap_timer(seconds_left, float(primary.grace))
+        timed_keys.append(replace(key, seconds_left=seconds_left))
     return replace(ring, held=tuple(timed_keys))
+
+
+def _start_or_cap_timer(seconds_left: float | None, lifetime_s: float) -> float:
+    """Return `lifetime_s` for a timer that isn't running yet (None), and otherwise the shorter of the two."""
+    if seconds_left is None:
+        return lifetime_s
+    return min(seconds_left, lifetime_s)
 
 
 def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     """Return the ring with `new` added, or the same object if there is no room for it.
 
-    If `new` ranks below the primary key, it never replaces a key or takes the last free slot. Otherwise, in a full
-    ring, it replaces the lowest-ranking unused key, since nothing was ever encrypted with that one. If all keys have
-    been used, it replaces the one that members need least."""
-    is_below_primary = new.rank < keys.primary.rank
-    capacity = MAX_HELD_KEYS - 1 if is_below_primary else MAX_HELD_KEYS
-    if len(keys.held) < capacity:
-        return _replace_held_keys(keys, (*keys.held, new))
-    if is_below_primary:
+    If `new` ranks below the primary key, it never replaces a key or takes the last free slot."""
+    free_slots = MAX_HELD_KEYS - len(keys.held)
+    if new.rank < keys.primary.rank and free_slots <= 1:
         return keys
+    if free_slots > 0:
+        return _replace_held_keys(keys, (*keys.held, new))
 
+    least_valuable = _find_least_valuable_key(keys)
+    are_both_unused = new.phase is KeyPhase.INSTALLED and least_valuable.phase is KeyPhase.INSTALLED
+    if are_both_unused and new.rank < least_valuable.rank:
+        return keys  # `new` would itself be the least valuable key
+
+    remaining_keys = [key for key in keys.held if key is not least_valuable]
+    return _replace_held_keys(keys, (*remaining_keys, new))
+
+
+def _find_least_valuable_key(keys: ClusterKeys) -> HeldKey:
+    """Return the lowest-ranking unused key, since nothing was ever encrypted with it. If all keys have been used,
+    return the one that members need least, but never the primary key."""
     unused_keys = [key for key in keys.held if key.phase is KeyPhase.INSTALLED]
     if unused_keys:
-        removed = min(unused_keys, key=lambda key: key.rank)
-        if new.phase is KeyPhase.INSTALLED and new.rank < removed.rank:
-            return keys  # `new` would itself be the lowest-ranking unused key
-    else:
-        secondary_keys = [key for key in keys.held if key != keys.primary]
-        removed = secondary_keys[-1]  # the most needed keys come first
+        return min(unused_keys, key=lambda key: key.rank)
 
-    remaining_keys = [key for key in keys.held if key is not removed]
-    return _replace_held_keys(keys, (*remaining_keys, new))
+    secondary_keys = [key for key in keys.held if key != keys.primary]
+    return secondary_keys[-1]  # `advance_time` sorts the most needed keys to the front
 
 
 def _next_epoch(keys: ClusterKeys, seconds_since_2020: int) -> int:
@@ -341,6 +355,6 @@ def _next_epoch(keys: ClusterKeys, seconds_since_2020: int) -> int:
     return min(max(seconds_since_2020, highest_epoch + 1), _U32_MAX)
 
 
-def _trim_dropped_keys(dropped: Iterable[DroppedKey], held: set[bytes]) -> tuple[DroppedKey, ...]:
+def _trim_dropped_keys(dropped: Iterable[DroppedKey], held: Container[bytes] = ()) -> tuple[DroppedKey, ...]:
     """Return the last MAX_DROPPED_KEYS of `dropped`, leaving out those whose fingerprint is in `held`."""
     return tuple(gone for gone in dropped if gone.fingerprint not in held)[-MAX_DROPPED_KEYS:]
