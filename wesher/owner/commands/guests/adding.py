@@ -94,14 +94,7 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
     _check_can_add(before, new.name)
     via = _choose_serving_node(before.inventory, new)
     _check_output(project, new)
-
-    key = PrivateKey.generate()
-    if new.public_key:  # the device has made its own key
-        public_key = new.public_key
-        private_key = ""
-    else:
-        public_key = bytes(key.public_key)
-        private_key = encode_key(bytes(key))
+    public_key, private_key = _choose_keys(new)
 
     with project.open_session() as session:
         session.log_in(list_logins(before.inventory))
@@ -110,9 +103,9 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         _check_is_no_member(new.name, facts)
 
         after = _add_section(project, before, new, public_key, session.hosts[via], facts)
-        # Fail now if the terminal is too narrow for the QR code. The guest's public key stands in for the node's,
-        # which may not exist yet.
-        _format(new, _make_settings(after, new.name, private_key, public_key))
+        # Format a trial configuration and discard it, so that we fail now if the terminal is too narrow for the QR
+        # code. The guest's public key stands in for the node's, which may not exist yet.
+        _format(new, _make_settings(after, new.name, private_key, peer_key=public_key))
         _advise(new.name, before, after, facts)
 
         rollout = Rollout.of_edit(project, session, before, after)
@@ -121,6 +114,14 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
             addition.write(before, facts, yes=yes)
         else:
             addition.apply(yes=yes)
+
+
+def _choose_keys(new: NewGuest) -> tuple[bytes, str]:
+    """Return the guest's public key, and its encoded private key, which is "" if the device has made its own."""
+    generated_key = PrivateKey.generate()
+    if new.public_key:
+        return new.public_key, ""
+    return bytes(generated_key.public_key), encode_key(bytes(generated_key))
 
 
 def _add_section(
@@ -234,6 +235,8 @@ class _Addition:
             return
 
         self._hand_out(facts)
+
+        # The endpoint can only be tested if the node serves the file's guests already.
         is_serving = interface and interface.is_from_file and not interface.is_dormant
         if is_serving:
             with noting(_ADDED_ANYWAY.format(new.name)):
@@ -390,7 +393,7 @@ def _check_output(project: Project, new: NewGuest) -> None:
 
     if has_private_key and is_in_repository(new.output, project.path):
         raise CommandError(f"{new.output} would put a private key into the repository of {project.path}; {fix}")
-    # No app imports a file without a private key: the user copies its lines by hand. So its name doesn't matter.
+    # A file with a private key is imported by an app, so its name matters. Other files are copied from by hand.
     if has_private_key and not is_importable(new.output):
         raise CommandError(f"not every WireGuard app imports {new.output}, as its name must be {FILE_NAME_RULE}; {fix}")
 
@@ -437,8 +440,9 @@ def _find_public_hostname(host: Host) -> str:
 def _choose_net(file: MeshFile, via: str, facts: Mapping[str, Facts]) -> IPv4Network:
     """Return an unused network for the guests of the node `via`, at random. Raises CommandError if there is none.
 
-    It comes from the first of the pools that has room. An interrupted run may have given the node a network already,
-    which is kept if it is among that pool's free ones. So a node can't make us choose a network outside the pools.
+    The network comes from the first pool that has room. If an interrupted run has already given the node one of that
+    pool's free networks, that one is returned. Any other network that the node reports is ignored, so that the node
+    can't make us choose one outside the pools.
     """
     interface = facts[via].guest_interface
     present_net = interface.net if interface else None
@@ -447,7 +451,7 @@ def _choose_net(file: MeshFile, via: str, facts: Mapping[str, Facts]) -> IPv4Net
     for pool in _POOLS:
         free_nets = _list_free_nets(pool, used_nets)
         for net in free_nets:
-            if net == present_net:
+            if net == present_net:  # left by an interrupted run
                 return net
         if free_nets:
             return secrets.choice(free_nets)

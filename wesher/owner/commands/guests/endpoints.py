@@ -221,7 +221,8 @@ class _EndpointTest:
         return any(address in served.net for served in self.inventory.guest_nets.values())
 
     def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
-        """Return what the handshakes say about the endpoint, which has these addresses."""
+        """Return the result for the endpoint, once `_try_addresses` has sorted each of its `addresses` into
+        `_answering`, `_silent` or `_skipped`."""
         endpoint = self._endpoint
         if not addresses:
             text = (
@@ -236,7 +237,7 @@ class _EndpointTest:
             return self._judge_silence(silent[0], is_partial=is_partial)
 
         skip_reasons = [self._skipped[address] for address in addresses if address in self._skipped]
-        if not self._answering:  # all of them were skipped
+        if not self._answering:  # no address is silent either, so all were skipped
             return _leave_unchecked(endpoint, skip_reasons[0])
         if self.host.login.is_local:
             text = f"the guest-endpoint {endpoint} answers on the node itself, but was not checked from outside"
@@ -247,9 +248,10 @@ class _EndpointTest:
         return EndpointCheck(Result.ANSWERS, f"the guest-endpoint {endpoint} answers a handshake from this computer")
 
     def _judge_silence(self, silent: Address, *, is_partial: bool) -> EndpointCheck:
-        """Return the result for an endpoint with a `silent` address. If that `is_partial`, another of them answers.
+        """Return the result for an endpoint whose address `silent` doesn't answer.
 
-        The address only counts as wrong if the node answers elsewhere, and nothing else can explain the difference.
+        `is_partial` means that another of the endpoint's addresses does answer. `silent` only counts as a wrong address
+        if the node answers elsewhere, and nothing else can explain the difference.
         """
         place = f"the guest-endpoint {self._endpoint}"
         if str(silent) != self._endpoint.host:
@@ -262,19 +264,20 @@ class _EndpointTest:
             )
             return EndpointCheck(Result.SILENT, text)
 
+        excuses = []  # harmless explanations for the silence, one for each address that answers
         for answering in self._answering:
-            if not _find_excuse(silent, answering, is_partial=is_partial):
+            excuse = _find_excuse(silent, answering, is_partial=is_partial)
+            if not excuse:
                 effect = "can cut off" if is_partial else "cuts off"
                 text = (
                     f"it answers a handshake at {answering}, but not at {place}, which {effect} {self._guests}; point "
                     "that address or name at this node, or change guest-endpoint"
                 )
                 return EndpointCheck(Result.WRONG_ADDRESS, text)
+            excuses.append(excuse)
 
-        answering = self._answering[0]
-        excuse = _find_excuse(silent, answering, is_partial=is_partial)
-        text = f"it answers a handshake at {answering}, but not at {place}, so {self._guests} may be cut off"
-        return EndpointCheck(Result.SILENT, f"{text}, unless {excuse}")
+        text = f"it answers a handshake at {self._answering[0]}, but not at {place}, so {self._guests} may be cut off"
+        return EndpointCheck(Result.SILENT, f"{text}, unless {excuses[0]}")
 
 
 def _find_excuse(silent: Address, answering: Address, *, is_partial: bool) -> str:

@@ -138,8 +138,11 @@ def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> N
     for name, error in failures.items():
         terminal.quote(name, error.lines)
 
-    logins = list_logins(rollout.file.inventory)
-    outside_containers = [name for name, login in logins.items() if not login.wrapper]
-    missed = [name for name in outside_containers if name not in recorded]
+    # Go by the file's logins, because `rollout.facts` lacks the nodes that haven't answered.
+    missed = []
+    for name, login in list_logins(rollout.file.inventory).items():
+        is_container = bool(login.wrapper)
+        if not is_container and name not in recorded:
+            missed.append(name)
     if missed:
         terminal.warn(f"{abbreviate_list(missed)} will only learn that the old key is retired from your next apply")

@@ -6,7 +6,7 @@ case no node answers. If the serving node doesn't answer, the other nodes stop a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -45,18 +45,22 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
     former = _list_former(inventory, facts, patterns)
     current = [*_list_served(facts), *in_file]
 
-    # Keep one entry for each device. The last one wins, so the file's entry replaces what a node says.
-    by_device: dict[object, ServedGuest] = {}
-    for served in former + current:
-        if matches(patterns, served.guest.name.raw):
-            device = (served.via, served.guest.public_key, served.guest.address)
-            by_device[device] = served
-    matching = list(by_device.values())
+    # The file's entries come last, so they replace what a node says about the same device.
+    matching = _drop_duplicates(served for served in former + current if matches(patterns, served.guest.name.raw))
 
     # Leave out the devices that are revoked already, unless nothing else matches, as when the command is repeated.
     revoked = _list_finished_revocations(facts, current)
     unrevoked = [served for served in matching if (served.via, served.guest.public_key) not in revoked]
     return sorted(unrevoked or matching, key=lambda served: served.guest.name)
+
+
+def _drop_duplicates(guests: Iterable[ServedGuest]) -> list[ServedGuest]:
+    """Return the last entry for each device. Entries are about the same device if node, key and address agree."""
+    by_device: dict[object, ServedGuest] = {}
+    for served in guests:
+        device = (served.via, served.guest.public_key, served.guest.address)
+        by_device[device] = served
+    return list(by_device.values())
 
 
 def _list_finished_revocations(
@@ -98,9 +102,9 @@ def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Col
             continue
 
         via = _find_hub(hubs, known.address)
-        # Don't list a guest without its serving node if some node reports it: `_list_served` has it, with that node.
-        if not via and known.public_key in served_keys:
-            continue
+        is_hub_unknown = not via
+        if is_hub_unknown and known.public_key in served_keys:
+            continue  # `_list_served` has a better entry for this guest, which names its serving node
         guest = Guest(name=name, reach=(), address=known.address, public_key=known.public_key)
         former.append(ServedGuest(via, guest))
     return former

@@ -351,8 +351,9 @@ class Serving:
 
         if wanted_net is None:
             # The node is to stop serving. That can wait, unless another node takes over its network.
-            if interface and self._overlaps_guest_net(interface.net):
-                return plan.wanted
+            is_taken_over = interface is not None and self._overlaps_guest_net(interface.net)
+            if is_taken_over:
+                return plan.wanted  # a request without a net stops the interface
             return None
 
         accepted_nets = list_routes(dict(plan.facts.settings), "accept-routes")
