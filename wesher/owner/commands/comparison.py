@@ -34,13 +34,14 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     """Show how the project's mesh file differs from the one at `old_path`. Raises ProblemFound if they differ, or
     CommandError if they can't be compared."""
     new = project.read()
-    old = replace(project, path=old_path).read(check_assertions=False)  # the change may be the fix for one that fails
+    # The old file may have a failing assertion, which the new file is meant to fix.
+    old = replace(project, path=old_path).read(check_assertions=False)
     names = list(new.inventory.nodes)
 
     updates = dict(list_updates(old, new))
     differences = list(_list_resets(old, new))
     differences += _compare_guests_routes(old, new)
-    # The effects above matter more to the reader than these rows, which include the public key of each new guest.
+    # These rows come last, because they include details such as the public key of each new guest.
     differences += _compare_inventories(old.inventory, new.inventory)
     deleted_assertions = list(dict.fromkeys(_list_deleted_assertions(old, new)))
 
@@ -83,8 +84,9 @@ def _refuse_idle_assertions(file: MeshFile) -> None:
             possible_names.update(rule.names)
     for section in file.sections:
         possible_names.update(section.patterns)
+    possible_names -= {"*", ""}  # "everybody" and "nobody" name no particular node
 
-    mistakes = list(file.list_idle_assertions(sorted(possible_names - {"*", ""})))
+    mistakes = list(file.list_idle_assertions(sorted(possible_names)))
     if mistakes:
         raise CommandError(mistakes[0])
 

@@ -132,19 +132,19 @@ def _make_plan(
     """
     hosts = list(facts)
     running = census.list_running(facts)
-    nodes = {name: node for name, node in running.items() if _is_in_mesh(node)}
+    joined = {name: node for name, node in running.items() if _is_in_mesh(node)}
 
     owners = _collect_owners(project, inventory, running)
     if inventory.owners:
-        census.require_current_owners(nodes, replace(inventory, owners=owners))
+        census.require_current_owners(joined, replace(inventory, owners=owners))
     _refuse_unnamed_newcomers(inventory, running, unnamed_hosts=[name for name in hosts if name not in named_hosts])
 
-    if nodes:
-        net = _find_common_net(nodes, wanted_net)
-        unsigned = _check_mesh(session, nodes, hosts)
-        return _Plan(net, owners, nodes, unsigned=unsigned)
+    if joined:  # there is a mesh to adopt
+        net = _find_common_net(joined, wanted_net)
+        unsigned = _check_mesh(session, joined, hosts)
+        return _Plan(net, owners, nodes=joined, unsigned=unsigned)
 
-    candidates = list(running) or hosts
+    candidates = list(running) or hosts  # prefer a founder on which wesher already runs
     founder = candidates[0]
     net = wanted_net or _choose_net(session.hosts[founder], facts)
     return _Plan(net, owners, nodes={}, founder=founder)
@@ -220,8 +220,8 @@ def _add_own_key(
 ) -> list[OwnerEntry]:
     """Return the `owners` with the user's key among them, and create that key if there is none.
 
-    If it already owns another mesh with this `net`, ask first. A host may have chosen the net, and claim to be in that
-    other mesh to get approved for it (F-194).
+    Ask first if the user's key already owns another mesh with this `net`. Approvals would count in both meshes, so a
+    hostile host may have chosen this net in order to get into the other one (F-194).
     """
     if _owns_other_mesh(project, inventory, net):
         terminal.confirm(
@@ -266,7 +266,7 @@ def _choose_net(founder: Host, facts: Mapping[str, Facts | None]) -> Network:
     """Return the overlay net for a new mesh: the one that the founder is set up for, or else a free one. Raises
     CommandError if the founder is a stopped member of a mesh, or if no net is free."""
     founder_facts = facts[founder.name]
-    if founder_facts is None:
+    if founder_facts is None:  # wesher isn't installed there yet
         return _choose_free_net(facts)
 
     node = founder_facts.running
@@ -276,8 +276,9 @@ def _choose_net(founder: Host, facts: Mapping[str, Facts | None]) -> Network:
     if node and node.owners:  # ask the running agent: if it was started by hand, no settings file has its net
         return node.net
 
-    with suppress(ValueError):
-        return parse_overlay_net(dict(founder_facts.settings).get("WESHER_OVERLAY_NET", ""))
+    configured_net = dict(founder_facts.settings).get("WESHER_OVERLAY_NET", "")
+    with suppress(ValueError):  # the setting is missing or invalid
+        return parse_overlay_net(configured_net)
     return _choose_free_net(facts)
 
 
@@ -359,8 +360,8 @@ def _adopt(
 ) -> None:
     """Give a running mesh its owners, approve its nodes, and then shut out all others but the `unsigned` names.
 
-    Nodes without certificates only talk to each other while they accept unsigned nodes, as they did without an owner.
-    So `unsigned=all` is removed last, and a repeated run never restores it.
+    The steps keep the tunnels up. A node that has an owner rejects unapproved peers, so each node gets `unsigned=all`
+    along with its owners, and keeps it until all are approved. A repeated run doesn't reopen a node that has an owner.
     """
     arguments = [f"owner={describe_value(inventory.owner_keys)}", "unsigned=all"]
     ownerless = [name for name, node in nodes.items() if not node.owners]
@@ -372,8 +373,11 @@ def _adopt(
         signing.approve_in_place(name, node)
     signing.deliver(session, signing.sign(yes=yes))
     stepwise.require_contact(session, nodes, inventory.owner_keys)
+    _shut_out_unapproved(session, inventory, stepwise.survey_all(session, nodes), unsigned)
 
-    nodes = stepwise.survey_all(session, nodes)
+
+def _shut_out_unapproved(session: Session, inventory: Inventory, nodes: Mapping[str, Running], unsigned: str) -> None:
+    """Replace `unsigned=all` with the `unsigned` names on the nodes that still have it, and check the result."""
     _check_nobody_is_left_out(nodes, session.hosts)
     still_open = {name: [f"unsigned={unsigned}"] for name, node in nodes.items() if node.unsigned == "all"}
     if still_open:

@@ -170,6 +170,16 @@ def _is_through_mesh(host: Host, identity: Identity) -> bool:
     return len(words) >= 2 and words[-2] == str(identity.address).encode()
 
 
+def _replace_hostname(login: Login, old_hostname: str, new_hostname: str) -> Login:
+    """Return the login with the new host name. A login to an alias from the ssh configuration is returned unchanged,
+    because only the user can update that."""
+    before_host, host, after_host = login.destination.rpartition(login.host)
+    is_alias = host.lower() != old_hostname.lower()
+    if is_alias:
+        return login
+    return login._replace(destination=f"{before_host}{new_hostname}{after_host}")
+
+
 class _KeyReplacement(NamedTuple):
     """A node's old and new public key. `statements` revoke the old key, approve the new one, and revoke that."""
 
@@ -260,20 +270,18 @@ class IdentityChange:
         old_hostname = self.host.configuration.get("hostname", "")
         uses_address = old_hostname == str(before.address)
         uses_name = old_hostname.partition(".")[0].lower() == name.lower()
-        if uses_address and address != before.address:
-            new_hostname = str(address) if address else ""  # without one, the user is only told
-        elif uses_name and self.new_name != name:
-            domain = old_hostname[len(name) :]
-            new_hostname = self.new_name + domain
-        else:
+        has_lost_address = uses_address and address != before.address
+        has_lost_name = uses_name and self.new_name != name
+        if not has_lost_address and not has_lost_name:
             return login
         terminal.say(f"ssh no longer finds it as {old_hostname}. If your ssh configuration mentions that, change it.")
 
-        # If the destination is an alias from the ssh configuration, only the user can update it.
-        prefix, destination_host, suffix = login.destination.rpartition(login.host)
-        if not new_hostname or destination_host.lower() != old_hostname.lower():
-            return login
-        return login._replace(destination=f"{prefix}{new_hostname}{suffix}")
+        if has_lost_address:
+            if address is None:
+                return login
+            return _replace_hostname(login, old_hostname, str(address))
+        domain = old_hostname[len(name) :]
+        return _replace_hostname(login, old_hostname, self.new_name + domain)
 
     # --- Where things stand
 
@@ -319,7 +327,7 @@ class IdentityChange:
                 continue
             some_node_has_revocation = key in map(encode_key, ledger.statements.revoked)
             if some_node_has_revocation:
-                # Nothing new is needed, because every delivery includes the statements that the node has missed.
+                # Every delivery adds the statements that a node has missed, so even an empty one sends the revocation.
                 self._deliver(signing, unaware_nodes, key, statements=())
             else:
                 self._warn_of_revocation(key)
@@ -459,8 +467,10 @@ class IdentityChange:
         *,
         yes: bool,
     ) -> _KeyReplacement:
-        """Have the node create new keys, and sign their approval and both revocations, if the user agrees after seeing
-        the `notes` and what the new name will `reach`."""
+        """Have the node create new keys, and sign their approval, a revocation of the old key, and one of the new key.
+
+        The user is asked first, and is shown the `notes` and `reach`, which says what the new name will have access to.
+        """
         name = self.host.name
         keys = self.session.one("creating a key", self._create_keys, name, "nothing was signed")
         old_key = encode_key(old_public_key)
@@ -468,8 +478,8 @@ class IdentityChange:
         if any(key == new_key for key, _ in signing.ledger.list_names()):
             raise CommandError(f"nothing was signed, because {name} offers a key that has been approved before")
 
-        # `_KeyReplacement` relies on this order. Neither revocation goes into the owner's record yet, because only the
-        # outcome shows which one applies.
+        # Keep this order: `_KeyReplacement` takes the first two statements if the change is kept, or else the third.
+        # Neither revocation goes into the owner's record yet, because only the outcome shows which one applies.
         signing.revoke(old_key, is_recorded=False, action="revoke old key")
         signing.approve(self.new_name, keys.public_key, keys.gossip_key, address, formerly=name)
         signing.revoke(new_key, is_recorded=False, action="revoke if undone")
@@ -516,7 +526,7 @@ class IdentityChange:
         session.disconnect(keep=host.route)  # the other connections may not outlast the change
         trial = session.one("starting the change", start, host.name, "stopped")
 
-        if self.is_through_mesh:
+        if self.is_through_mesh:  # the change breaks our connection, so each poll has to log in again
             host.connection.close()
             new_address = request.address or trial.address or before.address
             poll: Callable[[], object] = partial(self._poll_through_mesh, [new_address, before.address])
@@ -531,7 +541,7 @@ class IdentityChange:
             except HostError as error:
                 session.failures[host.name] = error
                 after = None
-            if not isinstance(after, Identity):
+            if not isinstance(after, Identity):  # polling has failed, or the node is still Trying after the timeout
                 raise CommandError(f"{host.name} does not answer")
         return after
 

@@ -234,7 +234,8 @@ def _list_token_warnings(signing: Signing, grant: Grant, file: MeshFile) -> Iter
     if addresses.num_addresses > usual_max_size:
         yield "this range is larger than any that wesher would choose"
 
-    holders = [Name(name) for address, name in ledger.list_taken_addresses("").items() if address in addresses]
+    names_by_address = ledger.list_taken_addresses("")  # "" exempts no node's name
+    holders = [Name(name) for address, name in names_by_address.items() if address in addresses]
     if holders:
         yield f"this range includes the address of {abbreviate_list(sorted(holders))}"
 
@@ -260,7 +261,7 @@ def list_tokens(project: Project) -> None:
 
     members = census.list_others(nodes.values(), ())
     node_counts = Counter(member.token_key for member in members if member.is_live)
-    rows_by_key = {}  # so that a token with several signatures only gets one
+    rows_by_key = {}  # so that a token which several owners have signed gets a single row
     for token in tokens:
         key = encode_key(token.public_key)
         expiry = format_date(token.expires_at) if token.expires_at else "never"
@@ -298,16 +299,16 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         expected_address = address or derive(net, name.encode(), 0)
         public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, expected_address)
 
-        if address is None:  # the file may give the node another address than the expected one
-            address = inventory.addresses.get(name.lower(), expected_address)
-        if address == expected_address:  # otherwise, `signing.approve` reports a conflict
+        approved_address = address or inventory.addresses.get(name.lower(), expected_address)
+        address_to_set = None  # stays None unless the user must set the address on the node by hand
+        if approved_address == expected_address:
+            # `signing.approve` refuses a taken address too, but this error has a command with a free one.
             proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
-            _refuse_taken_address(signing, name, address, proof_for_any_address)
-        signing.approve(name, public_key, gossip_key, address, countersign=True)
+            _refuse_taken_address(signing, name, approved_address, proof_for_any_address)
+        elif not is_derived(net, name.encode(), approved_address):
+            address_to_set = approved_address  # it is from the file, and the node would never pick it by itself
+        signing.approve(name, public_key, gossip_key, approved_address, countersign=True)
 
-        address_to_set = None
-        if address != expected_address and not is_derived(net, name.encode(), address):
-            address_to_set = address  # the node would never pick it by itself
         preparations = _describe_preparations(file, name, address_to_set)
         signed = signing.sign(*preparations, reach=describe_reach([name], file, facts), yes=yes)
         project.edit(write_node)

@@ -164,21 +164,13 @@ class LockoutGuard:
         if not is_from_unknown_node:
             return self._lets_in(new, served, path)
 
-        # We don't know the source's name, perhaps because a token has admitted it. A running node does know the name,
-        # and makes this check itself.
+        # We don't know the source's name, perhaps because a token has admitted it.
         if node.running:
-            return True
-
-        # Nobody can tell the source's name, so the login is only safe if no name loses this port.
-        old_rules = parse_rules(dict(node.settings).get(ALLOW, ""))
-        new_rules = parse_rules(new.get(ALLOW, ""))
-        if new_rules and not old_rules:  # without rules, everything was open
-            return False
-        lost_rules = list_gains(old=new_rules, new=old_rules)  # what we lose is what going back would gain
-        return not any(is_open_to(rule, path.target, path.port) for rule in lost_rules)
+            return True  # the node's agent does know the name, and makes this check itself
+        return not _closes_port_to_any_name(dict(node.settings), new, path)
 
     def _lets_in(self, settings: Mapping[str, str], served: Sequence[Guest], path: LoginPath) -> bool:
-        """Return whether a node with these settings and guests of its own accepts the login."""
+        """Return whether a node with these settings accepts the login. `served` are the guests that it serves."""
         served_names = {guest.address: guest.name.raw for guest in served}
         if self._is_in_mesh(path.source):
             name = self.node_names.get(path.source, "")
@@ -187,14 +179,27 @@ class LockoutGuard:
         elif _has_route(settings, "accept-routes", path.source):
             name = _find_guest_name(_read_guests(settings), path.source)
         else:
-            return False
+            return False  # no tunnel of this node accepts that source address
 
         rules = parse_rules(settings.get(ALLOW, ""))
         if not rules:
-            return True
-        if not name:
+            return True  # without rules, everything is open
+        is_name_known = bool(name)
+        if not is_name_known:
             return False
         return any(matches(rule.names, name) and is_open_to(rule, path.target, path.port) for rule in rules)
+
+
+def _closes_port_to_any_name(old: Mapping[str, str], new: Mapping[str, str], path: LoginPath) -> bool:
+    """Return whether some name may lose access to the login's port when the `new` settings replace the `old` ones."""
+    old_rules = parse_rules(old.get(ALLOW, ""))
+    new_rules = parse_rules(new.get(ALLOW, ""))
+    if new_rules and not old_rules:  # without rules, everything was open
+        return True
+
+    # The arguments are swapped on purpose: the change loses whatever undoing it would gain.
+    lost_rules = list_gains(old=new_rules, new=old_rules)
+    return any(is_open_to(rule, path.target, path.port) for rule in lost_rules)
 
 
 def _keeps_tunnel(plan: ServingPlan, guest: Guest, path: LoginPath) -> bool:

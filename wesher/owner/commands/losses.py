@@ -88,15 +88,15 @@ class Losses:
 def find_losses(
     before: Mapping[str, Tunnels], after: Survey, turn: Collection[str], changed: Collection[str]
 ) -> Losses:
-    """Compare the nodes' tunnels from `before` and `after` the change of those in `turn`.
+    """Return what has stopped working, given the tunnels from `before` and `after` the latest change.
 
-    `changed` are the nodes, of this turn or an earlier one, that have kept their change or may have. A node that has
-    vanished counts as asleep if neither the `changed` nodes nor those in `turn` can be the cause.
+    `turn` are the nodes that the latest change was made on. `changed` are the nodes, of this turn or an earlier one,
+    that have kept their change or may have. A node that has vanished counts as asleep, like a closed laptop, if neither
+    group can be the cause.
     """
     lost_peers = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
     silent = {*after.unreachable, *after.failed}  # these haven't run their test
-    silent_or_lost = silent.union(*lost_peers.values())
-    vanished = {name for name in silent_or_lost if not after.has_sign_of(name)}
+    vanished = _list_vanished(after, silent, lost_peers)
 
     asleep = set()
     for name in vanished:
@@ -119,6 +119,14 @@ def find_losses(
         asleep=sorted(asleep),
         doubtful=sorted(vanished - asleep),
     )
+
+
+def _list_vanished(survey: Survey, silent: set[str], lost_peers: Mapping[str, set[str]]) -> set[str]:
+    """Return the nodes that show no sign of life, out of the `silent` ones and the peers that any node has lost."""
+    candidates = set(silent)
+    for peers in lost_peers.values():
+        candidates.update(peers)
+    return {name for name in candidates if not survey.has_sign_of(name)}
 
 
 def _is_loss_unrelated(name: str, witnesses: Mapping[str, Tunnels], suspects: Collection[str]) -> bool:

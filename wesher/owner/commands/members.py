@@ -370,10 +370,10 @@ def _find_differing_setting(file: MeshFile, name: str, reported: ReportedRules) 
     guests = tuple(file.select_guests(name))
 
     if reported.digest != digest_rules(rules, guests):
+        has_right_rules_but_no_guests = reported.digest == digest_rules(rules)
         is_wide_open_as_in_file = reported.is_wide_open and not rules
-        if is_wide_open_as_in_file and reported.has_guests:  # the rules agree, so blame the guests
-            return "guests"
-        if reported.digest == digest_rules(rules):  # the right rules, but no guests
+        has_right_rules_but_other_guests = is_wide_open_as_in_file and reported.has_guests
+        if has_right_rules_but_no_guests or has_right_rules_but_other_guests:
             return "guests"
         return "allow"
 
@@ -496,7 +496,7 @@ def _list_route_assignments(file: MeshFile, member: Member, reported: ReportedRu
     if not wanted_routes:
         return
 
-    # Stop advertising the guests' subnets: `wesher set` refuses guests in one that is both advertised and accepted.
+    # Stop advertising the guests' networks. `wesher set` refuses guests whose network is both advertised and accepted.
     guest_nets = _find_guest_gateways(wanted_routes, file.select_guests(name)).keys()
     for subnet in member.subnets:
         if any(subnet.overlaps(net) for net in guest_nets):
@@ -546,16 +546,18 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
 
 def _list_rule_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
     """Yield the fixes for a member whose rules, guests or accepted routes differ from the file."""
-    if {"allow", "guests", "accept-routes"}.isdisjoint(finding.drift):
+    if not any(setting in finding.drift for setting in ("allow", "guests", "accept-routes")):
         return
 
     file_rules = file.select(finding.member.name.raw).get(ALLOW)
-    if "allow" not in finding.drift:
-        aim = "to admit exactly the file's guests"
-    elif file_rules is None:
+    have_rules_drifted = "allow" in finding.drift
+    if have_rules_drifted and file_rules is None:
         yield _Fix('the file says nothing about the rules there; add them, or write allow = "" if there should be none')
         return
-    elif is_wide_open(parse_rules(file_rules)):
+
+    if not have_rules_drifted:
+        aim = "to admit exactly the file's guests"
+    elif is_wide_open(parse_rules(file_rules or "")):
         aim = "to open EVERY port, as the file says"
     else:
         aim = "to set the file's rules"

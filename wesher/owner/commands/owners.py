@@ -319,19 +319,21 @@ def _approve_again(signing: Signing, leavers_statements: Statements) -> list[Cer
     it has reported the same key.
     """
     lapsing = []
-    approved_names = set()
+    renewed_names = set()  # a node may have several certificates, but needs just one new approval
     for certificate in leavers_statements.certificates:
         name = certificate.name
         is_revoked = certificate.public_key in signing.ledger.statements.revoked
-        if is_revoked or signing.find_certificate(name, certificate.public_key):
+        if is_revoked:
+            continue
+        if signing.find_certificate(name, certificate.public_key):  # an owner who stays has approved it too
             continue
 
         node = signing.nodes.get(name)
         if node is None or node.public_key != certificate.public_key:
             lapsing.append(certificate)
-        elif name not in approved_names:
+        elif name not in renewed_names:
             signing.approve_in_place(name, node)
-            approved_names.add(name)
+            renewed_names.add(name)
     return lapsing
 
 
@@ -407,7 +409,8 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         excluded = inventory.nodes.keys() - chosen.keys()
         session.avoid(list_suspects(inventory, project.key.read_record(net), excluded))
         session.log_in(chosen)
-        session.ask_for_left_out(chosen)  # about the logins that may lead to or through one of the `excluded` nodes
+        # `log_in` has skipped the logins that may lead to or through an `excluded` node. Let the user allow them.
+        session.ask_for_left_out(chosen)
         nodes = _check_replaceable(project, session, chosen)
         _confirm_replacement(nodes, inventory, yes=yes)
 
@@ -542,9 +545,9 @@ def _sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statement
 
     Without those revocations, nodes that were renamed or stolen would reappear as failed members.
 
-    The old key's record is the user's own, so we trust it. Raises CommandError if it has a node's key under another
-    name, or if that key is revoked. A conflict with a former certificate only adds a warning, because a thief may have
-    signed that certificate.
+    Raises CommandError if a node's key is revoked, or if the old key's record has it under another name. We trust that
+    record, because it is the user's own. In contrast, a thief may have signed a former certificate, so a conflict with
+    one only adds a warning.
     """
     net = signing.ledger.net
     old_record = old_key.read_record(net)
@@ -554,11 +557,11 @@ def _sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statement
     _refuse_wrong_keys(signing.nodes, old_record, revoked_keys)
     _repeat_revocations(signing, old_record, revoked_keys)
 
-    recorded_holders = {}
+    recorded_names_by_address = {}
     for address, key in old_record.keys.items():
         if key not in revoked_keys:
-            recorded_holders[address] = old_record.names[key]
-    _repeat_approvals(signing, former_statements.certificates, recorded_holders)
+            recorded_names_by_address[address] = old_record.names[key]
+    _repeat_approvals(signing, former_statements.certificates, recorded_names_by_address)
 
 
 def _refuse_wrong_keys(nodes: Mapping[str, Running], old_record: OwnerRecord, revoked_keys: Collection[str]) -> None:
