@@ -48,7 +48,7 @@ _NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"
 class Targets(NamedTuple):
     """What the user wants to lock out. A name that the file lacks may be a node's or a guest's, so it is in both."""
 
-    words: Sequence[str]  # the names of nodes, their keys, and the patterns of tokens
+    node_words: Sequence[str]  # the names of nodes, their keys, and the patterns of tokens
     guests: Sequence[str]  # the names and patterns of guests
     reviewed: Sequence[str] = ()  # like `guests`, with the groups as the user has trusted them
 
@@ -56,11 +56,11 @@ class Targets(NamedTuple):
 class Revoked(NamedTuple):
     """The outcome of a revocation."""
 
-    words: Sequence[str]  # those of the targets that have turned out to stand for nodes, keys or tokens
+    node_words: Sequence[str]  # those of the targets that have turned out to stand for nodes, keys or tokens
     nodes: Sequence[str]  # the file's nodes that have lost all their keys
     has_guests: bool = False
     unconfirmed: Sequence[ServedGuest] = ()  # the guests whose serving nodes haven't confirmed that they are cut off
-    deaf: Sequence[str] = ()  # the nodes that are up but don't take a signature, so gossip won't help either
+    failed_agents: Sequence[str] = ()  # the nodes that are up, but take no signature from us or from gossip
     spared: Sequence[ServedGuest] = ()  # the guests that stay, because this command's own logins come from them
 
     def require_complete(self) -> None:
@@ -72,10 +72,10 @@ class Revoked(NamedTuple):
                 f"{guest.name} is NOT revoked, because your own logins come from it; log in another way or, if you "
                 f"mean it, add: --cut-off {guest.address}"
             )
-        if self.deaf:
+        if self.failed_agents:
             raise CommandError(
-                f"{abbreviate_list(self.deaf)} is up, but has not taken the revocation, and may STILL have its "
-                "tunnel; fix the error there, and it learns of the revocation from the other nodes"
+                f"{abbreviate_list(self.failed_agents)} is up, but has not taken the revocation, and may STILL have "
+                "its tunnel; fix the error there, and it learns of the revocation from the other nodes"
             )
 
 
@@ -147,25 +147,25 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     inventory = file.inventory
     targets = _include_guests_of_nodes(_sort_out(project, inventory, words), inventory)
     guests = [name for name in inventory.guests if matches(targets.guests, name)]
-    new_file = _predict_file(project, targets.words, guests)
+    new_file = _predict_file(project, targets.node_words, guests)
 
     note = f"This also updates {project.path}"
     if guests:
         note += ", and the settings of the nodes that admit these guests"
     consent = Consent(yes=yes, regrouped=_list_regrouped(project, inventory, words), note=f"{note}.")
 
-    leaving_logins = {name: login for name, login in list_logins(inventory).items() if name in targets.words}
+    leaving_logins = {name: login for name, login in list_logins(inventory).items() if name in targets.node_words}
     with project.open_session() as session:
         session.log_in(leaving_logins, any_will_do=True)
         session.survey(leaving_logins)  # this sets aside any login that leads to another node
         if inventory.owners:
             revoked = _Revocation(project, session, inventory, targets, cut_off).run(consent)
         else:
-            revoked = _confirm_without_owners(consent, targets.words)
+            revoked = _confirm_without_owners(consent, targets.node_words)
 
-        for name in revoked.words:
+        for name in revoked.node_words:
             _retire_node(project, session, inventory, name)
-        session.dismiss(revoked.words)
+        session.dismiss(revoked.node_words)
 
         try:
             if guests:
@@ -179,21 +179,21 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
 def _include_guests_of_nodes(targets: Targets, inventory: Inventory) -> Targets:
     """Return the targets with the guests that their nodes serve added, and tell the user if there are any."""
     stranded: list[str] = []
-    for name in targets.words:
+    for name in targets.node_words:
         stranded += inventory.list_guests_of(name)
     if stranded:
         terminal.say(
             f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first move them to another node, as "
             "described in docs/guides/phones.md#when-the-hub-is-gone."
         )
-    return Targets(targets.words, guests=[*targets.guests, *stranded], reviewed=[*targets.reviewed, *stranded])
+    return Targets(targets.node_words, guests=[*targets.guests, *stranded], reviewed=[*targets.reviewed, *stranded])
 
 
 def _confirm_without_owners(consent: Consent, names: Sequence[str]) -> Revoked:
     """Ask whether to remove these nodes from a mesh without owners, in which there is nothing to sign."""
     listed = abbreviate_list([Name(name) for name in names]) or "nothing"
     consent.require(f"Remove {listed} from the mesh?")
-    return Revoked(words=names, nodes=names)
+    return Revoked(node_words=names, nodes=names)
 
 
 def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
@@ -214,7 +214,8 @@ def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> T
         group_patterns += expand_word(inventory, group)
     reviewed_patterns = _list_reviewed_patterns(project, groups)
 
-    # A name that the file doesn't know goes into both lists, unless it ends in `*`, which makes it a token's pattern.
+    # A name that the file doesn't know counts as both a node's and a guest's. But one that ends in `*` is a token's
+    # pattern, and so never a guest's.
     node_words = [name for name in names if name.lower() not in inventory.guests]
     node_words += [node for node in inventory.nodes if matches(group_patterns, node) and node not in names]
     guest_names = [name for name in names if name not in inventory.nodes and not name.endswith("*")]
@@ -328,7 +329,7 @@ class _Plan(NamedTuple):
     guests: GuestRevocation
     spared: Sequence[ServedGuest]  # the guests that stay, because this command's own logins come from them
     signing: Signing | None  # None if only guests are revoked
-    words: Sequence[str]  # the names, keys and tokens whose revocation is to be signed
+    node_words: Sequence[str]  # the names, keys and tokens whose revocation is to be signed
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,49 +345,42 @@ class _Revocation:
     def run(self, consent: Consent, *, is_stolen: bool = False) -> Revoked:
         """Find out what the targets stand for, ask the user, and lock it all out.
 
-        We don't log in to a node that is being revoked, because that could hand it our sudo password. If the device
-        `is_stolen`, we also avoid other logins that may lead to or through its host. Raises CommandError if the user
-        declines, or the revocation can't be made.
+        We don't log in to a node that is being revoked, because that could hand it our sudo password, and its host
+        shares no password with any other. If the device `is_stolen`, we also avoid other logins that may lead to or
+        through its host. Raises CommandError if the user declines, or the revocation can't be made.
         """
         record = self._read_record()
-        target_names = _find_targets(record, self.inventory, self.targets.words)
-        logins = self._leave_out_logins(target_names)
+        target_names = _find_targets(record, self.inventory, self.targets.node_words)
+
+        logins = list_logins(self.inventory)
+        staying_logins = {name: login for name, login in logins.items() if name not in target_names}
+        for name in target_names.intersection(logins):
+            self.session.passwords.stop_sharing(logins[name].destination)
         if is_stolen:
-            self.session.avoid(list_suspects(self.inventory, record, target_names, self.targets.guests))
-        facts = self._survey(logins)
+            stolen_nodes_and_guests = list_suspects(self.inventory, record, target_names, self.targets.guests)
+            self.session.avoid(stolen_nodes_and_guests)
 
+        facts = self._survey(staying_logins)
         plan = self._plan(facts)
-        self._protect_own_logins(list_suspects(self.inventory, record, target_names), plan.guests)
 
-        keys = []
-        if plan.signing and plan.signing.nodes:  # there is something to sign, and a running node to deliver it to
-            keys = _decide_on_keys(self.project, plan.signing, plan.words)
-        is_signing_agreed = _ask(consent, plan.guests, plan.signing if keys else None)
+        # This list leaves out the guests, because the plan now says exactly which of them are revoked.
+        leaving_nodes = list_suspects(self.inventory, record, target_names)
+        self._protect_own_logins(leaving_nodes, plan.guests)
 
-        revoked = self._carry_out(plan, keys, is_signing_agreed=is_signing_agreed)
         if plan.signing is None:
-            return revoked
+            return self._revoke_only_guests(consent, plan)
+        revoked = self._revoke_guests_and_nodes(consent, plan, plan.signing)
         terminal.show(*_remind_of_guests(facts, self.targets.guests))
-        nodes_with_failed_agent = self._list_deaf(logins, facts)
-        return revoked._replace(deaf=nodes_with_failed_agent)
+        return revoked._replace(failed_agents=self._list_failed_agents(staying_logins, facts))
 
     def _read_record(self) -> OwnerRecord:
         """Return what the user has signed, unless only guests are revoked. Raises CommandError if one of the file's
         nodes is to be revoked, and the user isn't an owner."""
-        if not self.targets.words:
+        if not self.targets.node_words:
             return OwnerRecord()
-        if any(word in self.inventory.nodes for word in self.targets.words):
+        if any(word in self.inventory.nodes for word in self.targets.node_words):
             check_is_owner(self.project.key, self.inventory)
         return self.project.key.read_record(require_net(self.inventory))
-
-    def _leave_out_logins(self, names: set[str]) -> dict[str, Login]:
-        """Return the logins of all nodes but those with these `names`, and keep the hosts that are left out from
-        sharing a sudo password with any other."""
-        logins = list_logins(self.inventory)
-        for name in names.intersection(logins):
-            login = logins.pop(name)
-            self.session.passwords.stop_sharing(login.destination)
-        return logins
 
     def _survey(self, logins: Mapping[str, Login]) -> dict[str, Facts]:
         """Log in, and return the nodes' facts.
@@ -399,10 +393,10 @@ class _Revocation:
         facts = session.each("reading its state", _read_facts, logins)
         facts |= session.survey_failed(logins)
 
-        # Logins that may pass through a stolen host were left out. If we need one, the user can allow it.
-        allowed = session.ask_for_left_out(self._list_needed(facts), any_will_do=True)
-        facts |= session.each("reading its state", _read_facts, allowed)
-        facts |= session.survey_failed(allowed)
+        # The session has skipped any login that may pass through a stolen host. If we need one, the user can allow it.
+        risky_logins = session.ask_for_left_out(self._list_needed(facts), any_will_do=True)
+        facts |= session.each("reading its state", _read_facts, risky_logins)
+        facts |= session.survey_failed(risky_logins)
 
         reached_leaving = [name for name in leaving if session.hosts[name].is_logged_in]
         leaving_facts, _ = session.try_each(read_roots_facts, reached_leaving)
@@ -414,7 +408,7 @@ class _Revocation:
         Gossip spreads a signature from any node that accepts it, so all nodes are worth it if none of the safe ones
         does. Otherwise only the guests' serving nodes are, because no other can cut a guest off.
         """
-        if self.targets.words and self.project.key.exists:
+        if self.targets.node_words and self.project.key.exists:
             signer = self.project.key.read_public().key
             if not any(signer in node.owners for node in census.list_running(facts).values()):
                 return list(self.inventory.nodes)
@@ -431,13 +425,13 @@ class _Revocation:
         for warning in describe_renamed(inventory, facts, patterns):
             terminal.warn(warning)
 
-        signing, words = self._prepare_signing(facts, matching_guests)
-        if not words and not matching_guests:
+        signing, node_words = self._prepare_signing(facts, matching_guests)
+        if not node_words and not matching_guests:
             raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
-        _warn_of_omissions(facts, inventory, Targets(words, patterns))
+        _warn_of_omissions(facts, inventory, Targets(node_words, patterns))
 
         guests = GuestRevocation(self.project, self.session, inventory, facts, leaving_guests)
-        return _Plan(guests=guests, spared=spared, signing=signing, words=words)
+        return _Plan(guests=guests, spared=spared, signing=signing, node_words=node_words)
 
     def _list_own_tunnels(self, guests: Sequence[ServedGuest]) -> list[ServedGuest]:
         """Return those of the guests that were added by hand and carry one of our logins, unless `cut_off` names them.
@@ -459,31 +453,32 @@ class _Revocation:
     ) -> tuple[Signing | None, list[str]]:
         """Return an empty batch of signatures, and those of the target words that stand for nodes, keys or tokens.
 
-        Return `None, []` if the words only name `guests`, because revoking those takes no signature.
+        Return `None, []` if there are no such words, because revoking the `guests` takes no signature.
         Raises CommandError for a word that stands for nothing, because a typo must change nothing.
         """
         key = self.project.key
         guest_names = {served.guest.name.raw.lower() for served in guests}
-        non_guests = [word for word in self.targets.words if word.lower() not in guest_names or _is_key(word)]
+        candidates = self.targets.node_words  # some may have turned out to be the names of guests
+        non_guests = [word for word in candidates if word.lower() not in guest_names or _is_key(word)]
 
         is_owner = key.exists and key.read_public().key in self.inventory.owner_keys
-        if not self.targets.words:
+        if not candidates:
             return None, []
         if not non_guests and not is_owner:  # all words name guests, which a user may revoke without being an owner
             return None, []
 
         signing = Signing.open(key, self.inventory, census.list_running(facts))
-        # Keep a guest's name too if a node has been approved under the same name.
-        words = [word for word in self.targets.words if word in non_guests or signing.ledger.find_keys(word)]
-        if not words:
+        # A guest's name stands for a node too, if a node has been approved under the same name.
+        node_words = [word for word in candidates if word in non_guests or signing.ledger.find_keys(word)]
+        if not node_words:
             return None, []
 
-        if signing.nodes:
-            for word in words:
+        if signing.nodes:  # these are the running nodes, which can take a signature
+            for word in node_words:
                 _find_keys(signing, word)  # raises if there are none
-        elif not guests:  # with guests, `_carry_out` cuts those off before it raises this error
+        elif not guests:  # with guests, `_revoke_guests_and_nodes` cuts those off before it raises this error
             raise CommandError(_NOBODY_TO_TELL)
-        return signing, words
+        return signing, node_words
 
     def _protect_own_logins(self, nodes: Sequence[Suspect], guests: GuestRevocation) -> None:
         """Raise CommandError if revoking these `nodes` and `guests` would cut off our login to a node that stays.
@@ -492,12 +487,12 @@ class _Revocation:
         node could otherwise hold up a revocation by lying.
         """
         leaving = {node.name for node in nodes}
-        entries = self.inventory.guests
-        guest_names: dict[Address, str] = {entry.address: name for name, entry in entries.items()}
+        listed_guests = self.inventory.guests
+        guest_names: dict[Address, str] = {entry.address: name for name, entry in listed_guests.items()}
 
-        lost_guests = set(guests.list_addresses())
-        lost_guests.update(entry.address for entry in entries.values() if entry.via in leaving)
-        outage = _Outage(self.inventory, nodes, lost_guests, _list_lost_subnets(self.project, leaving))
+        lost_guest_addresses = set(guests.list_addresses())
+        lost_guest_addresses.update(entry.address for entry in listed_guests.values() if entry.via in leaving)
+        outage = _Outage(self.inventory, nodes, lost_guest_addresses, _list_lost_subnets(self.project, leaving))
 
         for host, path in self.session.observe_paths().items():
             source = guest_names.get(path.source, str(path.source))
@@ -508,35 +503,53 @@ class _Revocation:
                     f"another way or, if you mean it, add: --cut-off {source}"
                 )
 
-    def _carry_out(self, plan: _Plan, keys: Sequence[str], *, is_signing_agreed: bool) -> Revoked:
-        """Cut off the guests, and then revoke the `keys`. Raises CommandError if no node takes the signatures."""
+    def _revoke_only_guests(self, consent: Consent, plan: _Plan) -> Revoked:
+        """Ask the user, and cut off the plan's guests. Nothing is signed."""
+        consent.require_for_devices(plan.guests, None)
         has_guests = bool(plan.guests.guests)
-        unconfirmed = []  # the guests whose serving nodes haven't confirmed that they are cut off
-        if has_guests:
-            # Keep using a node that fails here. Even with a full disk, it can still take a signature.
-            with self.session.forgiving():
-                unconfirmed = plan.guests.carry_out(self.cut_off)
+        unconfirmed = self._cut_off_guests(plan.guests)
+        return Revoked(node_words=[], nodes=[], has_guests=has_guests, unconfirmed=unconfirmed, spared=plan.spared)
 
-        nodes = []
-        if plan.signing is not None:
-            if not plan.signing.nodes:
-                raise CommandError(_NOBODY_TO_TELL)
-            nodes = _revoke_keys(self.session, plan.signing, keys, is_agreed=is_signing_agreed)
+    def _revoke_guests_and_nodes(self, consent: Consent, plan: _Plan, signing: Signing) -> Revoked:
+        """Ask the user, cut off any guests, and then revoke the keys of the plan's nodes and tokens.
+
+        Raises CommandError if no node takes the signatures.
+        """
+        if not signing.nodes:  # no running node could take a signature, but the guests can still be cut off
+            self._revoke_only_guests(consent, plan)
+            raise CommandError(_NOBODY_TO_TELL)
+
+        keys_to_revoke = _decide_on_keys(self.project, signing, plan.node_words)
+        is_signing_agreed = _ask_about_guests_and_keys(consent, plan.guests, signing)
+
+        has_guests = bool(plan.guests.guests)
+        unconfirmed = self._cut_off_guests(plan.guests)
+        revoked_nodes = _revoke_keys(self.session, signing, keys_to_revoke, is_agreed=is_signing_agreed)
 
         # A guest whose serving node has been revoked reaches no other node, so it needs no confirmation.
-        unconfirmed = [served for served in unconfirmed if served.via not in nodes]
-        return Revoked(plan.words, nodes, has_guests=has_guests, unconfirmed=unconfirmed, spared=plan.spared)
+        unconfirmed = [served for served in unconfirmed if served.via not in revoked_nodes]
+        return Revoked(
+            plan.node_words, revoked_nodes, has_guests=has_guests, unconfirmed=unconfirmed, spared=plan.spared
+        )
 
-    def _list_deaf(self, names: Iterable[str], facts: Mapping[str, Facts]) -> list[str]:
+    def _cut_off_guests(self, revocation: GuestRevocation) -> list[ServedGuest]:
+        """Have the serving nodes cut off any guests, and return the guests for which they haven't confirmed that."""
+        if not revocation.guests:
+            return []
+        # Keep using a node that fails here. Even with a full disk, it can still take a signature.
+        with self.session.forgiving():
+            return revocation.carry_out(self.cut_off)
+
+    def _list_failed_agents(self, names: Iterable[str], facts: Mapping[str, Facts]) -> list[str]:
         """Return those of these nodes whose agent has failed. If only the login has, gossip still reaches a node."""
-        deaf = []
+        failed_agents = []
         for name in names:
             failure = self.session.failures.get(name)
             if failure is None or name not in facts:
                 continue
             if facts[name].running is None or not isinstance(failure, Unreachable):
-                deaf.append(name)
-        return deaf
+                failed_agents.append(name)
+        return failed_agents
 
 
 @dataclass(frozen=True, slots=True)
@@ -566,16 +579,12 @@ class _Outage:
         return self._is_in_overlay(address) and any(_has_address(node, address) for node in self.nodes)
 
 
-def _ask(consent: Consent, guests: GuestRevocation, signing: Signing | None) -> bool:
+def _ask_about_guests_and_keys(consent: Consent, guests: GuestRevocation, signing: Signing) -> bool:
     """Ask the user to confirm the revocation of the `guests` and of the keys in `signing`, in a single question.
 
     Return True if the user has agreed to the signatures, and False if the question was only about the guests. Raises
     CommandError if the user declines, or if there are no guests and no node would accept our signature.
     """
-    if signing is None:
-        consent.require_for_devices(guests, None)
-        return False
-
     if not guests.guests:
         signing.check_is_obeyed(signing.nodes.values())
     elif signing.warnings and consent.yes:
@@ -639,12 +648,12 @@ def _has_address(node: Suspect, address: Address) -> bool:
 def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
     """Warn of devices that may match the targets and still keep their access: the guests of a serving node that we
     couldn't ask, and nodes that the file lacks."""
-    unasked = [name for name in inventory.guest_nets if name not in facts and name not in targets.words]
+    unasked = [name for name in inventory.guest_nets if name not in facts and name not in targets.node_words]
     if targets.guests and unasked:
         terminal.warn(f"cannot ask {abbreviate_list(unasked)} for guests that your file lacks")
 
     nodes = census.list_running(facts).values()
-    unlisted = census.list_others(nodes, {*inventory.nodes, *targets.words})
+    unlisted = census.list_others(nodes, {*inventory.nodes, *targets.node_words})
     matching = [member.name for member in unlisted if matches(targets.guests, member.name.raw)]
     if matching:
         terminal.warn(
@@ -653,8 +662,8 @@ def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets
         )
 
 
-def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) -> list[str]:
-    """Prepare the revocations for the `words`, without signing them, and return their keys.
+def _decide_on_keys(project: Project, signing: Signing, node_words: Sequence[str]) -> list[str]:
+    """Add to `signing` the revocations of these names, keys and tokens, and return the public keys that they revoke.
 
     A node that has changed its name or address has had other keys. Each of those is included too, unless all the nodes
     that we have reached hold its revocation already.
@@ -662,16 +671,16 @@ def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) ->
     if project.key.successor.exists:
         terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
 
-    keys = []
-    for word in words:
-        keys += sorted(_find_keys(signing, word))
-    related_keys = _list_other_keys(signing.ledger.record, signing.inventory, keys)
-    keys += sorted(key for key in related_keys if signing.list_unaware_nodes(key))
+    named_keys = []
+    for word in node_words:
+        named_keys += sorted(_find_keys(signing, word))
+    other_keys = _list_other_keys(signing.ledger.record, signing.inventory, named_keys)
+    keys_to_revoke = named_keys + sorted(key for key in other_keys if signing.list_unaware_nodes(key))
 
-    for key in keys:
+    for key in keys_to_revoke:
         signing.revoke(key)
-    signing.warnings += _warn_of_aliases(signing, words)
-    return keys
+    signing.warnings += _warn_of_aliases(signing, node_words)
+    return keys_to_revoke
 
 
 def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_agreed: bool) -> list[str]:
@@ -690,10 +699,13 @@ def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_
     def has_lost_all_keys(name: str) -> bool:
         return ledger.find_keys(name) <= revoked_keys
 
-    locked_out = [name for key, name in ledger.list_names() if key in keys and has_lost_all_keys(name)]
+    locked_out = []  # the names of nodes, and the patterns of tokens
+    for key, name in ledger.list_names():
+        if key in keys and has_lost_all_keys(name):
+            locked_out.append(name)
     _warn_if_ignored(session, signing, locked_out)
 
-    # `locked_out` may have a token's pattern. A node that matches it stays if it has a valid key of its own.
+    # A node that matches a revoked token's pattern stays in the mesh if it has a valid key of its own.
     return [node for node in signing.inventory.nodes if matches(locked_out, node) and has_lost_all_keys(node)]
 
 
