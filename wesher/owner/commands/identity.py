@@ -481,7 +481,7 @@ class IdentityChange:
         # Keep this order: `_KeyReplacement` takes the first two statements if the change is kept, or else the third.
         # Neither revocation goes into the owner's record yet, because only the outcome shows which one applies.
         signing.revoke(old_key, is_recorded=False, action="revoke old key")
-        signing.approve(self.new_name, keys.public_key, keys.gossip_key, address, formerly=name)
+        signing.approve(self.new_name, keys.public_key, keys.gossip_key, address, former_name=name)
         signing.revoke(new_key, is_recorded=False, action="revoke if undone")
 
         explanation = (

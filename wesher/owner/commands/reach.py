@@ -53,11 +53,11 @@ Rights = dict[Right, Sequence[str]]
 
 
 class Row(NamedTuple):
-    """A right as it is shown. `origin` says how the node differs from the file, if it does."""
+    """A right as it is shown. `deviation` says how the node differs from the file, and is "" if it doesn't."""
 
     right: Right
     groups: tuple[str, ...]
-    origin: str
+    deviation: str
     is_in_file: bool
 
 
@@ -119,7 +119,7 @@ def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[
     narrower_sections = [pattern for pattern in file.patterns if matches(tokens, pattern)]
     labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}  # how each name is shown
 
-    # A token's pattern stands for all the members that match it, apart from those that advertise subnets.
+    # A member needs an entry of its own if it advertises subnets, or if no token's pattern stands for it.
     for name, member in unsurveyed_members.items():
         if member.subnets or not matches(tokens, name):
             labels.setdefault(name, str(Name(name)))  # escaped, because the name comes from a node
@@ -151,23 +151,23 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
     in_file = _read_rights(file_settings, destination.advertised, inventory)
 
     if facts is None:  # we can only go by the file
-        in_force = coming = in_file
+        in_force = upcoming = in_file
     else:
         after_restart = dict(facts.settings)  # the saved settings
         resets = dict.fromkeys(facts.from_file, "")  # `apply` resets what an earlier version of the file has set
         after_apply = after_restart | resets | file_settings
         in_force = _read_rights(read_settings_in_force(facts), (), inventory)
-        coming = _read_rights(after_restart, (), inventory) | _read_rights(after_apply, (), inventory)
+        upcoming = _read_rights(after_restart, (), inventory) | _read_rights(after_apply, (), inventory)
 
-    for right, names in (in_force | coming).items():
+    for right, names in (in_force | upcoming).items():
         if right not in in_force:
-            origin = "not in force yet"
+            deviation = "not in force yet"
         elif right not in in_file:
-            origin = "in force, but not in the file"
+            deviation = "in force, but not in the file"
         else:
-            origin = ""
+            deviation = ""
         groups = _find_groups(right.pattern, names, inventory)
-        yield Row(right, groups, origin, is_in_file=right in in_file)
+        yield Row(right, groups, deviation, is_in_file=right in in_file)
 
 
 def _read_rights(settings: Mapping[str, str], advertised: Sequence[Network], inventory: Inventory) -> Rights:
@@ -241,7 +241,7 @@ def _describe_reason(row: Row, holders: Sequence[str]) -> str:
         reason = "accept-routes names no gateway"
     else:
         reason = "no access rules"
-    return f"{reason}; {row.origin}" if row.origin else reason
+    return f"{reason}; {row.deviation}" if row.deviation else reason
 
 
 def _describe_match(row: Row, pattern: str, holders: Sequence[str]) -> str:

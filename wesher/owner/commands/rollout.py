@@ -136,8 +136,8 @@ class Rollout:
         """
         self._gather_facts()
         history = GuestHistory.pool(self.facts, self.project.list_revoked_guests(self.file.inventory))
-        names = self.names
-        names_and_tokens = names + list_tokens(self.nodes.values(), self.file.inventory)
+        node_names = self.names
+        names_and_tokens = node_names + list_tokens(self.nodes.values(), self.file.inventory)
         if not self.edited_guests:  # a command that only edits guests skips this check
             self._check_assertions(names_and_tokens, history)
 
@@ -148,7 +148,7 @@ class Rollout:
         # Check the members before any change, because a node that has just restarted may take one for offline.
         self.members = check_members(self.session, self.file, self.facts, self.selection)
 
-        non_relays = self._list_non_relays(names)
+        non_relays = self._list_non_relays(node_names)
         plans = self.session.each("planning", partial(self._ask_for_plan, non_relays=non_relays), chosen)
         self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
         self._show_warnings(plans, names_and_tokens)
@@ -343,7 +343,8 @@ class Rollout:
         session.log_in(list_logins(self.file.inventory))
 
         if self.may_fall_back:
-            # Include the nodes that have failed since their login, because access can still be taken away there.
+            # This run takes access away even if the rest of the change fails. That only takes a login, so a node
+            # counts as reached even if it has failed since we logged in.
             reached = [name for name in chosen if session.hosts[name].is_logged_in]
         else:
             reached = [name for name in chosen if name in session.working]
@@ -402,7 +403,10 @@ class Rollout:
             )
 
     def _close_instead(self, error: CommandError, *, yes: bool) -> NoReturn:
-        """Raise the `error`, but first offer to make those changes in the file that only take access away."""
+        """Raise the `error`, but first offer to apply only those parts of the file that take access away.
+
+        Those are the *closing* for the nodes' settings, and the *withdrawal* for their guests.
+        """
         if not self.may_fall_back:
             error.add_note("Nothing was changed.")
             raise error
@@ -456,10 +460,11 @@ class Rollout:
         that takes access away.
         """
         self.serving.obtain_keys()
-        self.serving.record()
-        withdrawn = self.serving.withdraw()
+        self.serving.record()  # the nodes note the file's guests, and any revocations that they have missed
+        withdrawn = self.serving.withdraw()  # the nodes that have taken rights away from their guests
 
         try:
+            # Stop if a node whose guests are to change has failed.
             self.session.require(self.serving.plans, "a guest may still have its tunnel")
             self.serving.prepare()
             if self.settable:
@@ -673,7 +678,7 @@ def apply(
             rollout.require_match()
             rollout.conclude(project.path)
 
-            # A node takes over by getting the guest-key that it lacked when the plan was made.
+            # A node that lacked its guest-key when the plan was made has just taken over serving those guests.
             new_hubs = [name for name, plan in rollout.serving.plans.items() if plan.missing_key]
             if not verify_endpoints(session, rollout.file.inventory, new_hubs):
                 raise ProblemFound

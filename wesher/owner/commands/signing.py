@@ -195,20 +195,21 @@ class Signing:
         public_key: bytes,
         gossip_key: bytes,
         address: Address,
-        formerly: str = "",
+        former_name: str = "",
         *,
         countersign: bool = False,
     ) -> None:
         """Decide to approve a node, and to revoke any other key that was approved under its name.
 
-        For a node that changes its name or address, `formerly` is its name so far, and no key is revoked. If an owner
-        has signed the same approval already, that is delivered again instead; with `countersign`, only the user's own
-        signature counts. Raises CommandError if the name, a key or the address conflicts with what has been signed.
+        Pass `former_name` for a node that changes its name or address; then no key is revoked. If an owner has signed
+        the same approval already, that is delivered again instead; with `countersign`, only the user's own signature
+        counts. Raises CommandError if the name, a key or the address conflicts with what has been signed.
         """
         key = encode_key(public_key)
         self.ledger.check_keys(name, public_key, gossip_key)
         self._check_is_no_token_members_key(name, public_key)
-        if not formerly:
+        is_changing_name_or_address = bool(former_name)
+        if not is_changing_name_or_address:
             self._revoke_other_keys(name, key)
 
         statement = certificate_statement(name, public_key, gossip_key, address)
@@ -223,7 +224,7 @@ class Signing:
             self._repeated += existing  # to be delivered again, without a new signature
             return
 
-        present_name = formerly or name
+        present_name = former_name or name
         self.check_address(present_name, address)
         claim = self._list_used_addresses(present_name).get(address)  # as in "web1 says that db1 has it"
         if claim:
@@ -245,7 +246,8 @@ class Signing:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
         `former_holders` are the names that earlier owners have approved, by address. The node may have chosen its
-        address itself, so an unexpected one adds a warning. Raises CommandError if the node isn't set up for this mesh.
+        address itself, so this adds a warning if it was another node's, or was neither assigned to the node nor derived
+        from its name. Raises CommandError if the node isn't set up for this mesh.
         """
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
@@ -255,11 +257,11 @@ class Signing:
         certified_address = certificate.address if certificate else None
         fixed_address = self.inventory.addresses.get(name.lower())
         former_holder = former_holders.get(address)
-        is_expected = address in (fixed_address, certified_address) or former_holder == name
+        is_assigned = address in (fixed_address, certified_address) or former_holder == name  # by the file or an owner
 
         if former_holder is not None and former_holder != name:
             self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holder)}")
-        elif not is_expected and not is_derived(node.net, name.encode(), address):
+        elif not is_assigned and not is_derived(node.net, name.encode(), address):
             usual = derive(node.net, name.encode(), 0)
             self.warnings.append(f"{name} has chosen the address {address} itself; its name would give it {usual}")
 

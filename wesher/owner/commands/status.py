@@ -355,8 +355,12 @@ def _quote_problems(survey: Survey) -> None:
     reported_as_down: set[str] = set()
     for report in firewalled_first:
         subjects = survey.find_subjects(report.name)  # for each problem, the other nodes that it is about
-        repeated = {problem for problem, names in subjects.items() if names.issubset(reported_as_down)}
-        new_problems = [problem for problem in report.problems if problem not in repeated]
+        new_problems = []
+        for problem in report.problems:
+            is_repetition = problem in subjects and subjects[problem].issubset(reported_as_down)
+            if not is_repetition:
+                new_problems.append(problem)
+
         warnings = [f"warning: {text}" for text in report.warnings]
         terminal.quote(report.name, new_problems + warnings)
 

@@ -236,16 +236,17 @@ class _Upgrade:
             losses = Losses()
             if self._list_dependents(name):
                 losses = watch.await_recovery([name], self.changed)
+            must_undo = losses.may_be_due_to_change
 
             # The next step must take a new login, to prove that the release doesn't lock us out.
             host.connection.close()
             host.reconnect()
-            if losses.may_be_due_to_change:
+            if must_undo:
                 answer = self._await_step(name, "going back", "undo")
             else:
                 answer = self._await_step(name, "confirming the release", "keep")
 
-        if losses.may_be_due_to_change:
+        if must_undo:  # raise outside `noting`, since its note is about an interrupted trial
             terminal.quote(name, answer.remarks)
             self._raise_cancellation(name, losses, watch)
         return answer
