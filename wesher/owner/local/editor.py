@@ -89,12 +89,12 @@ class Editor:
     def set_value(self, name: str, key: str, value: _Scalar) -> None:
         """Set a key in a node's section. Add the section if it is missing, and rename it if its case is different."""
         title = self._find_title(name)
-        section = self._meant.setdefault(title or name, {})
-        section[key] = value
         if title is None:
+            self._meant[name] = {key: value}
             self.append(tomlkit.dumps({name: {key: value}}))
             return
 
+        self._meant[title][key] = value  # what the text is meant to parse to after the edit below
         document: Any = tomlkit.parse(self.text)
         header_index = find_line(self.text, title)
         if key in document[title] or header_index is None:

@@ -70,10 +70,12 @@ class Project:
 
         if any(list_untrusted(trusted, file.inventory)):
             is_under_sudo = "SUDO_USER" in os.environ and os.geteuid() == 0
-            sudo = "if you normally run this without sudo, leave it out; otherwise " if is_under_sudo else ""
+            fix = "run: wesher-owner trust"
+            if is_under_sudo:
+                fix = f"if you normally run this without sudo, leave it out; otherwise {fix}"
             raise CommandError(
                 f"the logins, owners, guests, overlay net or publisher in {self.path} are not the ones that you have "
-                f"reviewed; {sudo}run: wesher-owner trust"
+                f"reviewed; {fix}"
             )
 
         if edit is not None:
@@ -83,8 +85,8 @@ class Project:
     def review(self, *, yes: bool) -> None:
         """Have the user confirm what is new in the file, and then trust it."""
         trusted = self.trust_file.read()
-        # If a publisher is trusted, read a missing file as empty. Deleting the file drops that publisher, and the user
-        # must be able to confirm that.
+        # A trusted publisher stays in force even if the file is deleted, until the user confirms that it is gone. To
+        # make that possible, read a missing file as an empty one in that case, instead of failing.
         project = replace(self, may_create=bool(trusted.publisher))
         inventory = project.read().inventory
 
@@ -308,20 +310,19 @@ def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
 
     A HOST is the name of a node that has a login in the file, a DESTINATION for ssh, or NAME=DESTINATION.
     """
-    name, equals, destination = word.rpartition("=")
-    is_bare_word = not equals
-    if is_bare_word:
+    if "=" in word:
+        name, _, destination = word.rpartition("=")
+        login = Login(check_destination(destination))
+    else:
         listed_name = inventory.find_node(word)
         if listed_name:
             logins = list_logins(inventory)
             if listed_name in logins:
                 return listed_name, logins[listed_name]
-
-    login = Login(check_destination(destination))
-    if is_bare_word:
+        login = Login(check_destination(word))
         name = _derive_name(login)
-    name = inventory.find_node(name) or check_node_name(name)
 
+    name = inventory.find_node(name) or check_node_name(name)  # prefer the file's spelling
     listed_login = inventory.logins.get(name)
     if listed_login is not None:  # only its destination changes, and not its container or unit
         login = listed_login._replace(destination=login.destination)
