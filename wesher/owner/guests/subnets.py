@@ -30,18 +30,18 @@ def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, .
     They are the whole overlay net, and the subnets in which the guest has any right. Routing another would gain the
     device nothing, and cut it off from a home network with the same addresses.
     """
-    net, *subnets = list_reach(file, node)
-    routes = {name: [net] for name in file.inventory.list_guests_of(node)}
+    overlay_net, *subnets = list_reach(file, node)
+    routes = {name: [overlay_net] for name in file.inventory.list_guests_of(node)}
     guests = [guest for guest in file.inventory.guest_addresses if guest.name in routes]
 
     for subnet in subnets:
         rules = _list_subnet_rules(file, node, subnet)
-        if rules is None:  # the file doesn't have its gateway, which may admit any of them
+        if rules is None:  # the file lacks the subnet's gateway, which may therefore admit any guest
             entitled = guests
-        elif rules:
-            entitled = list_admitted(rules, guests)
-        else:  # no rule opens the subnet; `list_admitted` would take that for wide open
+        elif not rules:  # no rule opens the subnet, but `list_admitted` would read an empty list as "allow all"
             entitled = []
+        else:
+            entitled = list_admitted(rules, guests)
         for guest in entitled:
             routes[guest.name].append(subnet)
     return {name: tuple(networks) for name, networks in routes.items()}
