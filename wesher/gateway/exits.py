@@ -84,7 +84,7 @@ def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], bo
         return None
 
     destination = rtnetlink.destination(body)
-    # A subnet can be a single address that this host has, in which case it equals the destination of a local route.
+    # Besides ordinary routes, the route to one of this host's own addresses counts, if a subnet is just that address.
     is_own_address = kind in rtnetlink.OF_THIS_HOST and destination in subnets
     is_into_subnet = kind == rtnetlink.UNICAST and any(map(destination.overlaps, subnets))
     if not is_own_address and not is_into_subnet:

@@ -167,15 +167,15 @@ def is_matched(rule: Rule, packet: Packet) -> bool:
 def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str]) -> tuple[int, int]:
     """Send the packet through the chain `first`, and through those that it jumps to.
 
-    Return two masks, with a bit for each destination port: the ports at which the packet may meet a rule with one of
+    Return two masks, with a bit for each destination port: the ports at which the packet may match a rule with one of
     the `actions`, and those at which it may return from `first` without a verdict.
     """
 
     @cache
     def follow(chain: str) -> tuple[int, int]:
         """Return the two masks for all the packet's ports, as if they entered at this chain."""
-        met = 0
-        returned = 0
+        met = 0  # the ports that may match a rule with one of the `actions`
+        returned = 0  # the ports that may go back to the calling chain
         pending = _make_mask(packet.ports)  # the ports that may get as far as the next rule
         for conditions, action, target in chains.get(chain, ()):
             possible, certain = _match_rule(conditions, packet)  # the ports at which the rule may match, and must
@@ -183,6 +183,7 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
             if not possible:
                 continue
 
+            stopped = certain  # the ports that never reach the next rule
             if action in actions:
                 met |= possible
             elif action == "return":
@@ -190,14 +191,14 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
             elif action == "jump":
                 met_there, returned_there = follow(target)
                 met |= possible & met_there
-                certain &= ~returned_there  # ports that may come back go on with the next rule
+                stopped &= ~returned_there  # ports that may come back go on with the next rule
             elif action == "goto":
                 met_there, returned_there = follow(target)
                 met |= possible & met_there
                 returned |= possible & returned_there  # after a goto, returning skips the rest of this chain
 
-            if certain:  # these ports never reach the next rule
-                pending &= ~certain
+            if stopped:
+                pending &= ~stopped
             if not pending:
                 break
         return met, returned | pending

@@ -142,9 +142,10 @@ def _list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[_ListedTa
 def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
     """Return nft's listings of only the tables that have a chain at one of the `hooks`.
 
-    Return None if one of them has a named set. Unlike a terse `list ruleset`, `list table` would fetch its elements,
-    which takes seconds for a large blocklist. Also return None if a table has just gone, or nft takes its name for a
-    keyword.
+    Return None if the caller should list the whole ruleset instead. That is so if:
+    - a table has a named set. Unlike a terse `list ruleset`, `list table` would fetch the set's elements, which takes
+      seconds for a large blocklist.
+    - nft can't list a table, because the table has just gone, or nft takes its name for a keyword.
     """
     with closing(Netlink(connect(NETLINK_NETFILTER))) as kernel:
         tables = _find_hooked_tables(kernel, version, hooks)
@@ -154,12 +155,17 @@ def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
                 return None
 
     listings = []
+    has_failed = False
     for family, name in tables:
         table = name.rstrip(b"\0").decode(errors="replace")
-        listings.append(_run_listing("list", "table", _FAMILIES[family], table))
-    if None in listings:
+        listing = _run_listing("list", "table", _FAMILIES[family], table)
+        if listing is None:
+            has_failed = True
+        else:
+            listings.append(listing)
+    if has_failed:
         return None
-    return "".join(listing for listing in listings if listing)
+    return "".join(listings)
 
 
 def _find_hooked_tables(kernel: Netlink, version: int, hooks: Collection[str]) -> list[tuple[int, bytes]]:

@@ -37,7 +37,7 @@ def judge(
     """Check links, sysctls and other programs' firewalls. Return a verdict per subnet, and warnings with fixes.
 
     The verdicts are keyed by the mesh's interface and the subnet, and Fault.ACCEPTED means that nothing is wrong.
-    `blockers` are what other firewalls do to drop our packets. If it is None, they are looked up here.
+    `blockers` are the places where other firewalls drop our packets. They are looked up here unless they are passed.
     """
     verdicts = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED)
     warnings = []
@@ -57,9 +57,10 @@ def judge(
 
     for interface, subnet in verdicts:
         fault = _find_link_fault(interface, subnet, exits[subnet])
-        if fault:
-            verdicts[interface, subnet] = fault
-            warnings.append(str(fault(address=subnet)))
+        if fault is not None:
+            verdicts[interface, subnet] = fault  # even if a firewall blocks the subnet too
+            diagnosis = fault(address=subnet)  # fills in the fault's text
+            warnings.append(str(diagnosis))
     return verdicts, warnings
 
 

@@ -162,18 +162,18 @@ def build_table(
     closed_interfaces   packets that arrive on these are only forwarded if they are replies, or for a published port
     exits               the interfaces through which this host reaches each subnet
     own_addresses       this host's addresses, other than its address in a mesh
-    translated          maps each public address that a cloud or a router translates to this host to the address that
-                        the host has in its place
+    translated          if this host is behind NAT, maps each of its public addresses to its own address behind it
 
     Raises ValueError for an interface name that nft can't express.
     """
     family = get_family(version)
     forwarding = forwarding.select(version)
-    closed = sorted(set(closed_interfaces).difference(forwarding.list_interfaces()))
+    tunnels = forwarding.list_interfaces()  # these have rules of their own, so they are never closed
+    closed_other_than_tunnels = sorted(set(closed_interfaces) - tunnels)
     translated = translated or {}
 
     arriving = _list_arriving_rules(family, forwarding, own_addresses, translated)
-    crossing = _list_crossing_rules(family, forwarding, closed, exits)
+    crossing = _list_crossing_rules(family, forwarding, closed_other_than_tunnels, exits)
     leaving = _list_leaving_rules(family, forwarding)
     chains = [
         *_list_jump_targets(family, forwarding),
@@ -280,9 +280,10 @@ def _list_arriving_rules(
         yield f"{queries} accept"
     if forwarding.guests_net:
         # Drop new connections to the guests' network. The rules above would let them pass, because that network is
-        # among the subnets (for the sake of replies), and this host has an address in it. If a mesh file manages the
-        # guests, this applies to every sender but this host, and otherwise to the other nodes.
-        senders = '!= "lo"' if forwarding.guests_mesh else _format_tunnels(forwarding.overlays)
+        # among the subnets (for the sake of replies), and this host has an address in it.
+        from_all_but_this_host = '!= "lo"'
+        has_mesh_file = bool(forwarding.guests_mesh)
+        senders = from_all_but_this_host if has_mesh_file else _format_tunnels(forwarding.overlays)
         yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
 
@@ -346,7 +347,11 @@ def _match_time_from(seconds: int) -> str:
 def _list_guest_rules(
     family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
 ) -> Iterator[str]:
-    """Yield the rules that decide which destinations each guest may reach."""
+    """Yield the rules that decide which destinations each guest may reach.
+
+    The order matters: packets for the Internet (the *exit*) are accepted before the access rules apply, and those for
+    this node's website after them. Whatever is left must be within the guest's reach.
+    """
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
     if has_exit:
@@ -357,11 +362,17 @@ def _list_guest_rules(
         yield from _list_web_rules(forwarding, translated)
 
     yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
-    if not forwarding.guests:
-        return
+    if forwarding.guests:
+        yield from _list_outside_mesh_rules(family, forwarding, own_addresses)
 
-    # A guest that may reach the overlay net may only reach the nodes in it. A host outside the tunnels, or another
-    # interface of this host, can have an address there too. Those are only allowed in networks that root has named.
+
+def _list_outside_mesh_rules(family: str, forwarding: Forwarding, own_addresses: Collection[Address]) -> Iterator[str]:
+    """Yield the rules that drop the guests' packets for destinations outside the mesh, unless root has named them.
+
+    A guest's reach alone would allow too much. The overlay net in it stands for the nodes, but a host outside the
+    tunnels, or another interface of this host, can have an address in that net too.
+    """
+    tunnels = _format_tunnels(forwarding.guest_overlays)
     named_networks = {guest.address: _list_named_networks(guest, forwarding) for guest in forwarding.guests}
     to_host_outside_tunnels = f"fib daddr type != local fib daddr oifname != {tunnels} "
     yield _make_reach_rule(family, named_networks, to_host_outside_tunnels)
@@ -501,9 +512,9 @@ def _match_guests(guests: Sequence[Guest]) -> str:
 def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = ()) -> str:
     """Return the match for public IPv4 destinations, other than the overlay nets and `excluded`."""
     overlay_nets = [overlay.net for overlay in forwarding.overlays]
-    closed = _merge([*NOT_PUBLIC, *overlay_nets, *excluded])
-    closed_ipv4 = [network for network in closed if network.version == 4]
-    return f"ip daddr != {_format_set(closed_ipv4)}"
+    barred_networks = _merge([*NOT_PUBLIC, *overlay_nets, *excluded])
+    barred_ipv4_networks = [network for network in barred_networks if network.version == 4]
+    return f"ip daddr != {_format_set(barred_ipv4_networks)}"
 
 
 def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
@@ -560,12 +571,13 @@ def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
 def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Iterator[str]:
     """Yield the chain `vouching`, which lets other nodes trust the addresses of the mesh file's `guests`.
 
-    Nothing but replies is sent to those guests. Their packets may enter no mesh but their own, and must keep their
-    source addresses, which nobody else can use. The chain runs after all NAT, and sees this host's own packets too.
+    Nothing but replies is sent to those guests. A guest's packets may only enter its own mesh, and only with its own
+    source address, which nobody else can use. The chain runs after all NAT, and sees this host's own packets too.
     """
     link = _quote(GUESTS_INTERFACE)
     tunnels = _format_tunnels(forwarding.overlays)
-    yield from _list_expiry_rules(f"oifname {link} ip daddr", guests)  # `arriving` would miss this host's own streams
+    # Drop packets to expired guests. `arriving` only drops those from them, so this host could go on sending to them.
+    yield from _list_expiry_rules(f"oifname {link} ip daddr", guests)
 
     if guests:
         addresses = _format_addresses(guests)
@@ -573,8 +585,10 @@ def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Ite
         for direction in ("iifname", "oifname"):
             yield f"{direction} {tunnels} ct status snat ct original ip saddr {addresses} drop"
         yield f"{_match_guests(guests)} oifname {_quote(forwarding.guests_mesh)} accept"
-        yield f"oifname != {link} ip daddr {addresses} drop"  # while the link is down, they would leave unencrypted
+        # While the guests' link is down, packets for them would leave unencrypted through another interface.
+        yield f"oifname != {link} ip daddr {addresses} drop"
 
+    # Apart from what was accepted above, nothing enters a mesh with a source address in the guests' network.
     yield f"oifname {tunnels} ip saddr {forwarding.guests_net} drop"
     yield f"oifname {link} ct direction reply accept"
     yield f"oifname {link} drop"

@@ -31,7 +31,9 @@ def read_forwarding(
 ) -> Forwarding:
     """Return the configured subnets and guests.
 
-    `routes`, if passed, replace the configured ones of `interface`, which defaults to that of wesher.service.
+    `interface` and `routes` override the files. The mesh of `interface` is included even if no file describes it, and
+    `routes` replace its configured ones. Without `interface`, they replace those of wesher.service.
+
     Raises UserError if a file is invalid or can't be read; see `read_overlays` for `mistakes`.
     """
     configured = list(read_overlays(mistakes))
@@ -66,7 +68,8 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
     if claim:  # a mesh file manages the guests, so they belong to its mesh
         managing_overlay = _read_overlay(Instance.of_unit(claim.unit), mistakes)
         guests_mesh = managing_overlay.interface
-        if not any(overlay.interface == guests_mesh for overlay in overlays):  # its service may be disabled
+        is_listed = any(overlay.interface == guests_mesh for overlay in overlays)
+        if not is_listed:  # its service may be disabled, so add the mesh for the guests, but forward to no subnets
             overlays = [*overlays, managing_overlay._replace(subnets=())]
         guests_net = read_link(text).address.network
     else:
@@ -126,8 +129,8 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
 def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overlay:
     """Return the mesh that the instance's settings describe. Raises UserError if they are invalid.
 
-    If this process is root and `mistakes` is a list, append the error to it instead, and return the mesh as the present
-    plan has it, or else one with the default overlay net and no subnets.
+    A caller that runs as root can pass the list `mistakes` to collect that error instead. It then gets the mesh from
+    the saved plan. If the plan lacks the mesh, it gets one with the default overlay net and no subnets.
     """
     settings = instance.read_settings()
     defaults = Settings({})
@@ -145,8 +148,8 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
         raise mistake
     mistakes.append(mistake)
 
-    present_plan = read_plan() or Forwarding()
-    for overlay in present_plan.overlays:
+    saved_plan = read_plan() or Forwarding()
+    for overlay in saved_plan.overlays:
         if overlay.interface == interface:
             return overlay
     return Overlay(interface, defaults.parse("overlay-net"), (), rules)

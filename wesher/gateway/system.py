@@ -43,6 +43,13 @@ class _LoadedTable(NamedTuple):
     listing: str
 
 
+class _Record(NamedTuple):
+    """What the file in /run says about the last run, for one IP version."""
+
+    has_table: bool  # a table has been loaded since boot, and wesher hasn't removed it
+    closed_interfaces: set[str]
+
+
 class Tables:
     """Loads wesher's tables, and can restore them. Methods raise UserError if nft fails."""
 
@@ -81,31 +88,29 @@ def _list_table(version: int) -> str:
 def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
     """Bring the sysctls and the rules in line with `forwarding`. Raises UserError if they can't be changed.
 
-    Return True if wesher no longer needs forwarding for an IP version, but has left it on because another program may
-    have come to rely on it.
+    Return True if forwarding was left on for other programs, although wesher no longer needs it for that IP version.
     """
-    is_still_needed = False
+    is_left_on_for_others = False
     for version in VERSIONS:
         try:
-            closed = _read_closed(version)
+            last_run = _read_record(version)
             if not forwarding.select(version).is_empty():
-                _enable(version, forwarding, exits, tables, closed or set())
-            elif closed is not None:  # an earlier run has left rules
-                is_disabled = _disable(version, forwarding, tables, closed)
-                if not is_disabled:
-                    is_still_needed = True
+                _enable(version, forwarding, exits, tables, last_run.closed_interfaces)
+            elif last_run.has_table:
+                is_left_on_for_others |= _disable_or_leave_on(version, forwarding, tables, last_run.closed_interfaces)
         except ValueError as error:
             raise UserError(f"the forwarding rules cannot be updated: {error}") from None
 
+    # Another program may delete our table. The interlock is a routing rule that then cuts the IPv4 guests off.
     _update_interlock([guest.address for guest in forwarding.select(4).guests])
-    return is_still_needed
+    return is_left_on_for_others
 
 
 def _update_interlock(guests: Collection[Address]) -> None:
-    """Engage the interlock once the guests' link is up, and release it once the link is gone. Raises UserError if the
-    kernel refuses.
+    """Add or remove the *interlock*, a routing rule that cuts the guests off whenever wesher's table is missing.
 
-    The interlock is a routing rule that cuts the guests off whenever wesher's nftables table is missing.
+    It is added once there are guests and their link is up. It then stays until the link is gone, even without guests.
+    Raises UserError if the kernel refuses.
     """
     if GUESTS_INTERFACE not in _list_interfaces(4):
         interlock.release()
@@ -125,29 +130,35 @@ def _update_interlock(guests: Collection[Address]) -> None:
             raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
 
 
-def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
+def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, already_closed: set[str]) -> None:
     """Load the rules, record the closed interfaces, and only then turn forwarding on, so nothing passes unfiltered.
 
     The rules keep other hosts from using this one as a router through a *closed* interface (see the module's
-    docstring). `closed` are the ones that an earlier run has recorded.
+    docstring). `already_closed` are the interfaces that an earlier run has closed.
     """
     is_off = not is_forwarding(version)
-    if os.path.exists(_RANCHER):  # a Kubernetes node may forward between any interfaces
-        closed = set()
-    elif closed:
-        # Keep the earlier list even if `sysctl --system` has turned forwarding off again. A fresh list would include
-        # the interfaces of containers that have started since, which must keep working.
-        closed |= read_uplinks(version)
-    elif is_off:
-        closed = {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
+    closed_interfaces = _choose_interfaces_to_close(version, already_closed, is_forwarding_off=is_off)
 
-    tables.load(version, _build_table_for_host(version, forwarding, exits, closed))
-    _write_closed(version, closed)
+    tables.load(version, _build_table_for_host(version, forwarding, exits, closed_interfaces))
+    _write_record(version, closed_interfaces)
     if is_off:
         _set_forwarding(version, 1)
 
 
-def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed: set[str]) -> str:
+def _choose_interfaces_to_close(version: int, already_closed: set[str], *, is_forwarding_off: bool) -> set[str]:
+    """Return the interfaces through which other hosts must not use this one as a router."""
+    if os.path.exists(_RANCHER):  # a Kubernetes node may forward between any interfaces
+        return set()
+    if already_closed:
+        # Keep the earlier list even if `sysctl --system` has turned forwarding off again. A fresh list would include
+        # the interfaces of containers that have started since, which must keep working.
+        return already_closed | read_uplinks(version)
+    if is_forwarding_off:
+        return {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
+    return set()  # the host forwards already, and may rely on that
+
+
+def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed_interfaces: set[str]) -> str:
     """Return the commands that load the table, with the addresses that this host has now."""
     exit_interfaces = {}
     for subnet, links in exits.items():
@@ -159,37 +170,37 @@ def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, cl
         own_addresses = read_other_addresses(tunnels)
 
     translated = find_translated(forwarding.select(version).guests)
-    return build_table(version, forwarding, closed, exit_interfaces, own_addresses, translated)
+    return build_table(version, forwarding, closed_interfaces, exit_interfaces, own_addresses, translated)
 
 
-def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[str]) -> bool:
-    """Undo `_enable`: turn forwarding off if wesher turned it on, and remove the rules. Return False if forwarding has
-    to stay on instead.
+def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, closed_interfaces: set[str]) -> bool:
+    """Undo `_enable`, unless other programs may have come to rely on forwarding. Return True in that case.
 
-    It has to if an interface has appeared since wesher turned it on, because that may belong to a container engine. The
-    table then goes on blocking the `closed` interfaces. A table also stays for as long as the guests' link exists.
+    An interface that has appeared since wesher turned forwarding on may belong to a container engine. If there is one,
+    forwarding is left on, and the table goes on blocking the `closed_interfaces`.
     """
     interfaces = _list_interfaces(version)
-    if closed:  # wesher has turned forwarding on
-        known_interfaces = closed | forwarding.list_interfaces()
+    was_turned_on_by_wesher = bool(closed_interfaces)  # wesher only starts closing interfaces when it turns it on
+    if was_turned_on_by_wesher:
+        known_interfaces = closed_interfaces | forwarding.list_interfaces()
         new_interfaces = interfaces - known_interfaces
         if new_interfaces:
-            tables.load(version, build_table(version, forwarding, closed, {}))
-            return False
+            tables.load(version, build_table(version, forwarding, closed_interfaces, exits={}))
+            return True
         _set_forwarding(version, 0)
 
-    if GUESTS_INTERFACE in interfaces:  # without rules, guests would reach all of this host
-        tables.load(version, build_table(version, forwarding, (), {}))
-        _write_closed(version, ())
+    if GUESTS_INTERFACE in interfaces:  # keep a table, because without one, guests would reach all of this host
+        tables.load(version, build_table(version, forwarding, closed_interfaces=(), exits={}))
+        _write_record(version, closed_interfaces=())
     else:
         tables.remove(version)
         state.remove(_get_state_path(version))
-    return True
+    return False
 
 
 def has_tables() -> bool:
     """Return whether an earlier run has left a table to maintain or remove."""
-    return any(_read_closed(version) is not None for version in VERSIONS)
+    return any(_read_record(version).has_table for version in VERSIONS)
 
 
 def is_forwarding(version: int, interface: str = "all") -> bool:
@@ -286,12 +297,14 @@ def _get_state_path(version: int) -> str:
     return f"{GATEWAY_DIR}/{get_family(version)}"
 
 
-def _read_closed(version: int) -> set[str] | None:
-    """Return the closed interfaces, or None if there have been no rules since boot."""
+def _read_record(version: int) -> _Record:
     text = state.read(_get_state_path(version))
-    return None if text is None else set(text.split())
+    if text is None:
+        return _Record(has_table=False, closed_interfaces=set())
+    return _Record(has_table=True, closed_interfaces=set(text.split()))
 
 
-def _write_closed(version: int, interfaces: Collection[str]) -> None:
-    if _read_closed(version) != set(interfaces):
-        state.write(_get_state_path(version), " ".join(sorted(interfaces)))
+def _write_record(version: int, closed_interfaces: Collection[str]) -> None:
+    """Record that a table is loaded, and which interfaces it closes."""
+    if _read_record(version) != _Record(has_table=True, closed_interfaces=set(closed_interfaces)):
+        state.write(_get_state_path(version), " ".join(sorted(closed_interfaces)))

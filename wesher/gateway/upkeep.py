@@ -22,11 +22,11 @@ from wesher.gateway.system import Tables, apply_forwarding, has_tables
 
 
 class Outcome(NamedTuple):
-    """The result of applying a plan. `is_still_needed` says that forwarding stays on although wesher no longer needs
-    it, because another program may have come to rely on it."""
+    """The result of applying a plan. `is_left_on_for_others` says that wesher no longer needs forwarding, but has left
+    it on because other programs may rely on it."""
 
     warnings: Sequence[str] = ()
-    is_still_needed: bool = False
+    is_left_on_for_others: bool = False
 
 
 def apply(plan: Forwarding) -> Outcome:
@@ -40,10 +40,10 @@ def apply(plan: Forwarding) -> Outcome:
         names.write_clients(plan)
         with recording_verdicts(plan) as verdicts:
             exits = read_plan_exits(plan)
-            is_still_needed = apply_forwarding(plan, exits, Tables())
+            is_left_on_for_others = apply_forwarding(plan, exits, Tables())
             new_verdicts, warnings = judge(plan, exits)
             verdicts.update(new_verdicts)
-    return Outcome(warnings, is_still_needed=is_still_needed)
+    return Outcome(warnings, is_left_on_for_others=is_left_on_for_others)
 
 
 def warn_and_start_services(outcome: Outcome) -> None:

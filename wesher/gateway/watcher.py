@@ -101,7 +101,7 @@ class _Keeper:
     """Maintains one plan, and remembers what it has read about the host. `stamp` identifies the run that made it."""
 
     def __init__(self, plan: Forwarding, stamp: object) -> None:
-        self.stamp = stamp
+        self.stamp = stamp  # differs each time that the plan is written
         self.plan = plan
         self._versions = [version for version in VERSIONS if not plan.select(version).is_empty()]
         self._tables = Tables()
@@ -115,8 +115,9 @@ class _Keeper:
         self._blockers: Sequence[Blocker] = ()
         self._listing_errors: Sequence[str] = ()  # why other programs' rules couldn't be read
 
-        self._legacy_tables: object = None
-        self._polled_at = time.monotonic()
+        # iptables-legacy sends no notifications, so its tables are polled and compared with the last copy.
+        self._last_legacy_tables: object = None
+        self._legacy_polled_at = time.monotonic()
 
     def maintain(self, changed: _Changed) -> Sequence[str]:
         """React to what has changed, record whether forwarding works for each subnet, and return the warnings.
@@ -130,10 +131,9 @@ class _Keeper:
                 self._tables.restore()
 
             if self._is_due(_Changed.NETWORK, self._network_budget) or self._is_forwarding_off():
-                with self._handle(_Changed.NETWORK, self._network_budget):
-                    self._follow_network()
+                self._follow_network()
 
-            if time.monotonic() >= self._polled_at + _MAX_PAUSE_S:
+            if time.monotonic() >= self._legacy_polled_at + _MAX_PAUSE_S:
                 self._poll_legacy_tables()
             if self._is_due(_Changed.FIREWALL, self._firewall_budget):
                 self._follow_firewall()
@@ -173,19 +173,20 @@ class _Keeper:
     def _poll_legacy_tables(self) -> None:
         """Look for changes to iptables-legacy, which sends no notifications."""
         tables = [read_legacy_tables(version) for version in self._versions]
-        if tables != self._legacy_tables:
+        if tables != self._last_legacy_tables:
             self._pending |= _Changed.FIREWALL
-        self._legacy_tables = tables
-        self._polled_at = time.monotonic()
+        self._last_legacy_tables = tables
+        self._legacy_polled_at = time.monotonic()
 
     def _follow_network(self) -> None:
         """Bring our rules in line with the routes, and have the firewall checked again if the flows have changed."""
-        self._exits = read_plan_exits(self.plan)
-        apply_forwarding(self.plan, self._exits, self._tables)
-        flows = list(list_flows(self.plan, self._exits))
-        if flows != self._flows:
-            self._flows = flows
-            self._pending |= _Changed.FIREWALL
+        with self._handle(_Changed.NETWORK, self._network_budget):
+            self._exits = read_plan_exits(self.plan)
+            apply_forwarding(self.plan, self._exits, self._tables)
+            flows = list(list_flows(self.plan, self._exits))
+            if flows != self._flows:
+                self._flows = flows
+                self._pending |= _Changed.FIREWALL
 
 
 def _measure_cpu_time() -> float:

@@ -84,7 +84,7 @@ def _remind_to_watch_without_systemd(forwarding: Forwarding) -> None:
 
 def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
     """Yield the lines that say who can now reach what through this host."""
-    has_no_rules = forwarding.is_empty() and not outcome.is_still_needed
+    has_no_rules = forwarding.is_empty() and not outcome.is_left_on_for_others
     if has_no_rules and any(is_forwarding(ip_version) for ip_version in VERSIONS):
         yield (
             "this host is a router even without wesher, so other nodes can reach its networks; to prevent that, "
@@ -105,7 +105,7 @@ def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Ite
         reach = describe_reach(guest, clock.wall()) or "nothing"
         yield f"guest {guest.name} may reach {reach}"
 
-    if outcome.is_still_needed:
+    if outcome.is_left_on_for_others:
         yield (
             "forwarding stays on until the next reboot, because another program may need it; until then, the nftables "
             "table `wesher` keeps other hosts from using this one as a router"

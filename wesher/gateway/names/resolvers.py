@@ -30,7 +30,7 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
     The resolvers are asked over the same `kind` of socket as the guest has used, so a truncated answer makes the guest
     itself switch to TCP. Raises OSError if this host's files or addresses can't be read.
     """
-    if query.name in nodes:
+    if query.name in nodes:  # prefer what public DNS says about the name, and otherwise give the overlay address
         public_message = _find_public(query, message, kind, nodes)
         return public_message or encode_addresses(query, [nodes[query.name]])
 
@@ -42,17 +42,20 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
         public_message = _find_public(query, message, kind, nodes)
         return public_message or response.message
 
-    unreachable = _list_unreachable_addresses(response, reach)
+    unreachable = _list_unreachable_addresses(response, reach)  # this host's, outside the guest's reach
     if not _has_host_only_address(response, unreachable):
         return response.message
+
     may_be_from_hosts_file = response.has_alias or sources.is_local_name(query.name)
-    if not may_be_from_hosts_file:  # the resolver may be blocking the name on purpose, so don't bypass it
+    if not may_be_from_hosts_file:
+        # The resolver may be blocking the name on purpose, so don't bypass it. Just leave out the loopback and
+        # link-local addresses.
         return _encode_usable_addresses(query, response, unreachable=())
 
-    # The answer is only true on this host, so ask the servers behind its resolver.
     def is_usable(candidate: Response) -> bool:
         return _is_success(candidate) and not _has_host_only_address(candidate, unreachable)
 
+    # The answer is only true on this host, so ask the servers behind its resolver.
     servers = list(dict.fromkeys([*files.read_upstreams(), *resolvers]))
     second_response = ask_in_turn(query, message, kind, servers, is_usable)
     if second_response is not None and is_usable(second_response):
