@@ -38,7 +38,7 @@ from wesher.launcher.wireguard.blocking import locate_names_record
 
 # What the reader reports in place of a name, which can't contain a space.
 _NO_CERTIFICATE: Final = "no certificate"
-_NO_VERDICT: Final = "no verdict"
+_CANNOT_TELL: Final = "no verdict"
 
 
 def find_kept_name(key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network) -> str:
@@ -63,16 +63,19 @@ def _choose_name(
     sign of an earlier approval gets an empty name, which stands for the host name.
     """
     recorded = read_record(key_dir, interface)
-    verdict = _ask_reader(key_dir, interface, state_file, owners, net, token_names=(recorded.name, configured))
+    answer = _ask_reader(key_dir, interface, state_file, owners, net, token_names=(recorded.name, configured))
 
-    if verdict == _NO_CERTIFICATE:
+    if answer == _CANNOT_TELL:
+        return recorded
+    if answer == _NO_CERTIFICATE:
         was_approved = recorded.is_approved or _has_had_certified_peer(key_dir, interface)
-        if not was_approved:
-            return RecordedName()
+        if was_approved:  # the agent may be hiding the certificate
+            return recorded
+        return RecordedName()
 
     try:
-        return RecordedName(parse_node_name(verdict), is_approved=True)
-    except ValueError:  # _NO_CERTIFICATE, _NO_VERDICT, or an invalid name
+        return RecordedName(parse_node_name(answer), is_approved=True)
+    except ValueError:  # the answer is not a valid name
         return recorded
 
 
@@ -83,28 +86,28 @@ def _ask_reader(
     by a *reader*, a child process without privileges.
 
     An owner's certificate may have any name, but a token's must have one of `token_names`. Return _NO_CERTIFICATE if no
-    statement in the file mentions the node's key, and _NO_VERDICT in every other case, including errors.
+    statement in the file mentions the node's key, and _CANNOT_TELL in every other case, including errors.
     """
-    # Root reads the files when the reader asks for them. Reading them before the fork would give it the node key.
+    # Root reads the files after the fork, when the reader asks. Otherwise the reader would inherit the node key.
     read_files = delegate(_read_files, key_dir, interface, state_file)
 
-    def judge() -> str:
+    def find_name() -> str:
         try:
             public_key, content = read_files()
             saved = parse_state(content) if content else None
         except (OSError, LaunchError, StateError):  # wesher reports these when it starts
-            return _NO_VERDICT
+            return _CANNOT_TELL
 
         if public_key is None or saved is None or saved.local_node is None:
-            return _NO_VERDICT
+            return _CANNOT_TELL
         if not any(public_key in signed.statement for signed in saved.statements):
             return _NO_CERTIFICATE
-        return find_approved_name(saved.statements, public_key, owners, net, token_names) or _NO_VERDICT
+        return find_approved_name(saved.statements, public_key, owners, net, token_names) or _CANNOT_TELL
 
     try:
-        return call_in_reader(lambda: judge().encode("ascii")).decode("ascii")
+        return call_in_reader(lambda: find_name().encode("ascii")).decode("ascii")
     except (UserError, ValueError):
-        return _NO_VERDICT
+        return _CANNOT_TELL
 
 
 def _has_had_certified_peer(key_dir: str, interface: str) -> bool:

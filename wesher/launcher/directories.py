@@ -97,11 +97,11 @@ def has_permission(info: os.stat_result, user: Credentials, bits: int) -> bool:
 def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: bool = False) -> bool:
     """Create the state directory if necessary, and make the agent the owner of it and of the state file.
 
-    If there is no state file, the agent gets that of the Go wesher 0.2.6 instead, if any. Return True, unless a dry run
-    finds no directory. Raises LaunchError.
+    If the state file is missing, the Go wesher 0.2.6's is handed over instead, if there is one. Return whether the
+    directory exists, which it always does unless this is a dry run. Raises LaunchError.
 
-    If root owns the file, it must own the directory too. Otherwise an attacker who controls the agent could have
-    hard-linked any of root's files there.
+    A file of root's is only handed over if root owns the directory too. In the agent's directory, an attacker who
+    controls the agent could have made a hard link to any of root's files.
     """
     with nullcontext() if dry_run else _act_as_directory_owner(directory, agent):
         fd = _create_and_open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)

@@ -33,13 +33,13 @@ def confine_agent(unit: str) -> bool:
     there is one now.
 
     The table's *owner* is a netlink socket that systemd keeps open, and that protects the table from other programs. If
-    the kernel or nft is too old for that, this never returns, but reloads the table whenever it has been removed.
+    the kernel or nft is too old for owners, this function never returns, but reloads the table whenever it is removed.
 
     Raises NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place.
     """
     manager = ServiceManager(os.environ)
     owner = _take_stored_owner()
-    egress = _read_needs(unit)
+    egress = _read_wanted_egress(unit)
     table = name_table(unit)  # not named after the interface, which may have changed
 
     if egress is None:
@@ -49,13 +49,16 @@ def confine_agent(unit: str) -> bool:
 
     if owner is None:
         owner = _open_and_store_owner(manager)
-    if owner is not None:
-        if load_owned_table(egress, owner, table):
-            _report(manager, "the table is loaded")
-            return True
-        if load_table(egress):
-            _report(manager, "watching the table")
-            _keep_loaded(egress)
+    if owner is None:  # no netfilter socket can be opened, and a warning has said so
+        _report(manager, "there is no table")
+        return False
+
+    if load_owned_table(egress, owner, table):
+        _report(manager, "the table is loaded")
+        return True
+    if load_table(egress):  # without an owner
+        _report(manager, "watching the table")
+        _keep_loaded(egress)  # never returns
 
     _report(manager, "there is no table")
     return False
@@ -97,7 +100,7 @@ def _keep_loaded(egress: Egress) -> NoReturn:
         delete_table(egress.interface)  # systemd stops the agent first
 
 
-def _read_needs(unit: str) -> Egress | None:
+def _read_wanted_egress(unit: str) -> Egress | None:
     """Return where the agent of `unit` must be able to connect, or None if we shouldn't load a table for it.
 
     It is None in three cases: --sandbox is off; there is no separate helper, so wesher loads the table itself; or the
@@ -108,10 +111,7 @@ def _read_needs(unit: str) -> Egress | None:
     interface = options.parse_if_valid("interface")
     wireguard_port = options.parse_if_valid("wireguard-port")
 
-    # `options` includes the helper's options, but only the agent's own --sandbox counts.
-    words, variables = read_command(service.settings)
-    agent_options = Service(words, variables, service.settings, helper=None).options
-    sandbox = agent_options.get_text("sandbox")
+    sandbox = _read_agent_sandbox(service)
     if service.helper is None or sandbox == SANDBOX_OFF:
         return None
     if not interface or not wireguard_port:
@@ -119,3 +119,10 @@ def _read_needs(unit: str) -> Egress | None:
 
     agent = resolve_agent_user(service.settings["User"] or options.get_text("user"))
     return Egress(agent.uid, interface, wireguard_port, options.list_destinations())
+
+
+def _read_agent_sandbox(service: Service) -> str:
+    """Return the agent's own --sandbox. `service.options` won't do, because it includes the helper's options."""
+    arguments, variables = read_command(service.settings)
+    agent_alone = Service(arguments, variables, service.settings, helper=None)
+    return agent_alone.options.get_text("sandbox")

@@ -110,7 +110,8 @@ def exec_helper(config: HelperConfig) -> NoReturn:
 def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     """Update the blocking routes, the loop filter and the access rules, open everything that the helper needs, publish
     its settings, drop privileges, and exec it."""
-    # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
+    # Landlock must allow signals, or wireguard-go would not get its parent-death signal when the helper exits. The
+    # helper still can't send any itself, because seccomp forbids that.
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
     routing = open_rtnetlink()
     changes = subscribe_to_changes(routing)
@@ -118,8 +119,10 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
     blocked_fd = _update_routes_and_names(config, routing, hosts_fd)
 
-    generic = open_generic_netlink() if config.link.uapi is None else None
-    inheritance = take_inheritance(routing, generic, config.pinned, config.link)
+    kernel_wireguard = None
+    if config.link.uapi is None:  # there is no wireguard-go
+        kernel_wireguard = open_generic_netlink()
+    inheritance = take_inheritance(routing, kernel_wireguard, config.pinned, config.link)  # from the last helper
     pinned_without_guests = replace(config.pinned, allow=leave_out_guests(config.pinned.allow, config.guests))
     netfilter = _update_access_rules(config, pinned_without_guests, inheritance)
 
@@ -127,7 +130,7 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         "netfilter": _get_fileno(netfilter),
         "routing": routing.socket.detach(),
         "changes": changes.detach(),
-        "wireguard": generic.socket.detach() if generic is not None else _get_fileno(config.link.uapi),
+        "wireguard": _get_fileno(config.link.uapi) if kernel_wireguard is None else kernel_wireguard.socket.detach(),
         "agent": _get_fileno(config.agent_connection),
         "listener": _get_fileno(config.listener),
         **_open_helper_files(config, hosts_fd, blocked_fd),
@@ -174,7 +177,7 @@ def _update_access_rules(
 ) -> socket.socket | None:
     """Write the nftables table of --allow, and return the socket that owns it. Without --allow, remove any old table
     and return None."""
-    cluster_port = 0
+    cluster_port = 0  # unused without --allow
     if config.pinned.allow:
         cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default)
     netfilter = open_access_table(
@@ -183,10 +186,11 @@ def _update_access_rules(
     if netfilter is None:
         return None
 
-    # The table's sets may still grant rights to the last helper's peers. Withdraw them all if no peer is left, or if a
-    # peer is from a former overlay net: the new helper doesn't know its address, so it could never withdraw its rights.
-    has_peer_without_address = None in inheritance.peers.values()
-    if not inheritance.peers or has_peer_without_address:
+    # The table's sets may still grant rights to the last helper's peers. The new helper can only withdraw a peer's
+    # rights if it knows the peer's address, and it doesn't know those from a former overlay net. So withdraw all rights
+    # now if there is such a peer, or if no peer is left.
+    has_peer_from_former_net = None in inheritance.peers.values()
+    if has_peer_from_former_net or not inheritance.peers:
         empty_sets(netfilter, pinned_without_guests)
     return netfilter
 
@@ -222,6 +226,7 @@ def _build_configuration(
 ) -> Configuration:
     """Return what the helper reads when it starts. File descriptors appear with the numbers that `_install_helper_fds`
     will give them."""
+    # The configuration's own descriptor is followed by the `named_fds`, in their order, and then by the sandbox's.
     first_named_fd = CONFIGURATION_FD + 1
     first_sandbox_fd = first_named_fd + len(named_fds)
 
@@ -236,9 +241,8 @@ def _build_configuration(
         guests=config.guests,
     )
     patterns = [rule.pattern for rule in pinned_without_guests.allow]
-    log = Log(
-        config.log_level, is_json=config.log_format == "json", is_journal=is_journal, is_shared=bool(config.child_pids)
-    )
+    has_children = bool(config.child_pids)  # they write to the same log
+    log = Log(config.log_level, is_json=config.log_format == "json", is_journal=is_journal, is_shared=has_children)
 
     return Configuration(
         pinned=pinned_without_guests,
@@ -339,9 +343,7 @@ def _encode_json(values: Mapping[str, object]) -> bytes:
 
 
 def _collect_settings(config: HelperConfig) -> dict[str, str]:
-    """Return the settings to publish for root's commands, which must not learn them from the agent: the settings that
-    all nodes share, the accepted subnets and, in a mesh with an owner, the access rules, what the owner signs and where
-    the node key is."""
+    """Return the settings to publish for root's commands, which must not learn them from the untrusted agent."""
     pinned = config.pinned
     settings: dict[str, object] = {
         "interface": pinned.interface,

@@ -77,16 +77,20 @@ def main() -> NoReturn:
 
 
 def launch_helper(arguments: HelperArguments) -> NoReturn:
-    """Check this host, open the socket for agents, set up the link, and exec the helper. Raises LaunchError, NoSandbox
-    or OSError."""
+    """Check this host, open the socket for agents, set up the link, and exec the helper.
+
+    The service manager may have opened the socket and the hosts file already. If not, they are opened after the checks,
+    so that a refused start leaves nothing behind. Raises LaunchError, NoSandbox or OSError.
+    """
     pinned = arguments.pinned
     _reset_process_and_check_host(arguments)
     agent, user = _resolve_agent_and_helper_users(arguments)
     listener, hosts_fd, netfilter = _take_inherited_fds()
     has_successor = listener is not None  # the service manager will start another helper for its socket
 
-    has_lent_capability = _has_lent_capability(user)
-    if has_lent_capability:  # the unit has granted CAP_DAC_OVERRIDE just to open the hosts file, so do that and drop it
+    # The exception: if the unit has lent us CAP_DAC_OVERRIDE to open the hosts file, do that now, and then drop it.
+    opens_hosts_file_early = _has_lent_capability(user)
+    if opens_hosts_file_early:
         if hosts_fd is None:
             hosts_fd = _open_hosts_file(pinned)
         user.assume([NET_ADMIN])
@@ -103,14 +107,14 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
 
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
-        if hosts_fd is None and not has_lent_capability:
+        if hosts_fd is None and not opens_hosts_file_early:
             hosts_fd = _open_hosts_file(pinned)
         egress = None
         if not has_successor:  # under systemd, wesher-egress.service confines the agent
             egress = _confine_agent(arguments, agent, user)
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
 
-    if wireguard is None:
+    if wireguard is None:  # no link could be reused
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - slow, and not needed by every start
 
         wireguard = link_setup.set_up_link(pinned, uapi, node_keys.private_key, keep=True)
@@ -190,7 +194,8 @@ def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> s
     """Connect to the wireguard-go that was started for this helper, or return None to use the kernel's WireGuard.
     Raises LaunchError if there is neither."""
     interface = arguments.pinned.interface
-    if preflight.predict_helper_link_kind(arguments.wireguard_mode) != links.TUN:
+    uses_wireguard_go = preflight.predict_helper_link_kind(arguments.wireguard_mode) == links.TUN
+    if not uses_wireguard_go:
         if not links.has_kernel_wireguard():
             raise make_no_wireguard_error(arguments.wireguard_mode, interface)
         return None
@@ -209,14 +214,16 @@ def _reuse_or_delete_link(
 ) -> tuple[links.WireGuardLink | None, NodeKeys]:
     """Reuse the kernel link that the last helper has left, or delete it if it has the wrong port or key.
 
-    Return the link and this node's keys, which may be new. The link is None if the caller must set one up, as it always
-    must with wireguard-go, to which `uapi` is connected. Raises LaunchError, for example if the port is taken.
+    Return the reused link, or None if the caller must set one up, and this node's keys, which may be new. `uapi` is the
+    connection to wireguard-go, if that is used instead of the kernel. The caller must then always set up the link.
+
+    Raises LaunchError, for example if the port is taken.
     """
     pinned = arguments.pinned
     if uapi is not None:
         port, link_key = links.read_userspace_device(uapi, pinned)
         node_keys = open_node_keys(pinned, arguments.key_dir, user, link_key)
-        if port != pinned.wireguard_port:
+        if port != pinned.wireguard_port:  # if wireguard-go has our port already, the check would find it taken
             preflight.check_port()
         return None, node_keys
 
@@ -230,7 +237,7 @@ def _reuse_or_delete_link(
         if is_any_key_fine or node_keys.private_key == link_key:
             return wireguard, node_keys
 
-    preflight.delete_stale_link()  # it would still use the port
+    preflight.delete_stale_link()  # first, because an old link may be using the port
     preflight.check_port()
     return None, node_keys
 
