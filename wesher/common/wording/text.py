@@ -137,14 +137,17 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
 
 
 def fold(parts: Sequence[str], max_width: int | None, separator: str = " ", indent: int = 2) -> Iterator[str]:
-    """Join `parts` into lines of at most `max_width` characters, indenting all but the first by `indent` spaces. A part
-    is never split: one that is too long for an indented line gets a line of its own, indented by 2 spaces."""
+    """Join `parts` into lines of at most `max_width` characters, or into a single line if that is None.
+
+    Lines after the first are indented by `indent` spaces. A part is never split. If it is too long for such a line, it
+    gets a line of its own, which is indented by just 2 spaces.
+    """
     if max_width is None:
         yield separator.join(parts)
         return
 
     line = parts[0]
-    has_long_part = False  # whether `line` has a part that is too long to share it
+    has_long_part = False  # whether `line` holds a part that gets a line of its own
     for part in parts[1:]:
         is_fitting = len(line) + len(separator) + len(part) <= max_width
         if is_fitting and not has_long_part:
