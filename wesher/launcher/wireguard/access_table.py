@@ -75,7 +75,7 @@ _SEND_BUFFER_BYTES: Final = 1 << 20
 """All rules go in one message, and the largest table needs more than the default. The kernel grants at most
 twice net.core.wmem_max."""
 
-_TWINS_TIMEOUT_MS: Final = 10_000
+_PAIR_TIMEOUT_MS: Final = 10_000
 
 _FIRST_EPHEMERAL_PORT: Final = 32768
 _UDP_HEADER_BYTES: Final = 8
@@ -99,19 +99,21 @@ def open_access_table(
     """
     manager = ServiceManager(os.environ)
     table = name_table(pinned.interface)
-    # Our table's name ends in a space. A saved ruleset may have brought back an outdated copy without that space.
-    nft.delete_if_present(table.rstrip())
+    # Our table's name ends in a space, which nft drops when it saves a ruleset. Loading that creates an outdated copy.
+    outdated_copy = table.rstrip()
+    nft.delete_if_present(outdated_copy)
+
     if not pinned.allow:
         nft.delete_if_present(table, stored)
         if stored is not None:
             manager.send(f"FDSTOREREMOVE=1\nFDNAME={STORED_FD_NAME}")
         return None
 
-    has_store = has_successor and "NOTIFY_SOCKET" in os.environ
-    flags = choose_table_flags(has_store=has_store)
+    will_manager_keep_socket = has_successor and "NOTIFY_SOCKET" in os.environ
+    flags = choose_table_flags(has_store=will_manager_keep_socket)
     try:
         owner = stored or connect(NETLINK_NETFILTER)
-        if has_store and stored is None:
+        if will_manager_keep_socket and stored is None:
             manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
 
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
@@ -235,8 +237,8 @@ def _list_chains(
 def _list_set_changes(table: str, pinned: Pinned, guest_sets: Iterable[Sequence[Address]]) -> Iterator[Change]:
     """Yield the changes that delete the sets that no rule needs any more, and add the missing ones. A set that is
     still needed keeps its addresses, so that a restart loses none of their packets."""
-    twins = _name_twins(pinned)  # the set with which `_list_icmp_errors` compares two addresses
-    wanted = {twins}
+    pair_set = _name_pair_set(pinned)  # the set with which `_list_icmp_errors` compares two addresses
+    wanted = {pair_set}
     wanted.update(name_guest_set(addresses) for addresses in guest_sets)
     wanted.update(name_set(pinned, rule.pattern) for rule in pinned.allow)
     present = nft.read_set_names(table)
@@ -244,13 +246,13 @@ def _list_set_changes(table: str, pinned: Pinned, guest_sets: Iterable[Sequence[
     for name in present - wanted:
         yield nft.delete_set(table, name)
     for set_id, name in enumerate(sorted(wanted - present)):
-        if name == twins:
-            yield nft.add_pair_set(table, name, pinned.overlay_net, set_id, _TWINS_TIMEOUT_MS)
+        if name == pair_set:
+            yield nft.add_pair_set(table, name, pinned.overlay_net, set_id, _PAIR_TIMEOUT_MS)
         else:
             yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
 
 
-def _name_twins(pinned: Pinned) -> str:
+def _name_pair_set(pinned: Pinned) -> str:
     """Return the name of a set of pairs `A . A`. nftables can't compare two fields, but it can look them up there."""
     return f"twins_ipv{pinned.overlay_net.version}"
 
@@ -311,8 +313,9 @@ def _match_reply() -> bytes:
 def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
     """Yield the conditions under which an ICMP error is accepted.
 
-    An error quotes a flow, and can lower the path MTU to that flow's far end. So it must come from the far end itself.
-    The exception is a far end in an accepted subnet, because any router on the way there may report an error.
+    An error quotes a flow, and can lower the path MTU to that flow's *far end*, the address that is beyond the tunnel.
+    One node must not do that to another's flows, so the error must come from the far end itself. The exception is a far
+    end in an accepted subnet, because any router on the way there may report an error.
     """
     overlay = pinned.overlay_net
     sender = nft.load_source(overlay)
@@ -320,13 +323,15 @@ def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
 
     # nftables can't compare two fields. So the rule adds the pair (sender, sender) to a set, and then looks up the
     # pair (sender, far end), which it only finds if the two are equal.
-    twins = _name_twins(pinned)
-    add_twin = sender + nft.load_source(overlay, is_second=True) + nft.update_set(twins)
+    pair_set = _name_pair_set(pinned)
+    add_sender_pair = sender + nft.load_source(overlay, is_second=True) + nft.update_set(pair_set)
 
+    # The far end is the flow's source in the error's direction. Either end may have started the flow, so try both.
     for direction in Direction:
         is_related = nft.match_state(State.RELATED) + nft.match_direction(direction)
-        is_sender_far_end = sender + nft.load_tracked_source(overlay, direction, is_second=True) + nft.look_up(twins)
-        yield is_related + is_icmp_from_overlay + add_twin + is_sender_far_end
+        sender_and_far_end = sender + nft.load_tracked_source(overlay, direction, is_second=True)
+        is_sender_far_end = sender_and_far_end + nft.look_up(pair_set)
+        yield is_related + is_icmp_from_overlay + add_sender_pair + is_sender_far_end
 
         for subnet in pinned.accepted_subnets:
             far_end = nft.load_tracked_source(subnet, direction)

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from privhelper import rtnetlink
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.hosts import MAX_FILE, HostsFile, make_banner
 from privhelper.names import Names
 from privhelper.netlink import Netlink, attributes
@@ -62,11 +62,7 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
         blocked = read_blocked(routing, pinned.interface)
         own_addresses = _list_own_addresses(routing, pinned.interface)
 
-    own_address = None
-    for address in own_addresses:
-        if address in blocked:
-            own_address = address
-            break
+    own_address = _find_first_blocked(own_addresses, blocked)
 
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     with (
@@ -75,10 +71,16 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
     ):
         hosts = HostsFile(file.fileno(), pinned.hosts_file, make_banner(pinned.interface), socket.gethostname())
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
-        unblocked = names.entries.keys() - blocked
-        names.release(*unblocked)
-        # `held` only affects the helper's report, which isn't used here.
-        return names.write(held=(), own_address=own_address)
+        unblocked_addresses = names.entries.keys() - blocked
+        names.release(*unblocked_addresses)  # this leaves their names out of what is written next
+        return names.write(held=(), own_address=own_address)  # `held` only affects the helper's report, which isn't used here
+
+
+def _find_first_blocked(addresses: list[Address], blocked: Collection[Address | Network]) -> Address | None:
+    for address in addresses:
+        if address in blocked:
+            return address
+    return None
 
 
 def _list_own_addresses(routing: Netlink, interface: str) -> list[Address]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from ipaddress import ip_network
 
@@ -29,8 +30,7 @@ class Inheritance:
 def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Inheritance:
     """Return the address, the peers and the blocked addresses that the previous helper has left. Raises OSError.
 
-    This also repairs the routes. The new helper assumes that every overlay address in use has a blocking route, so the
-    missing ones are added. Tunnel routes into a former overlay net are removed.
+    This also repairs the routes. `generic` is the netlink socket for the kernel's WireGuard, or None for wireguard-go.
     """
     net = pinned.overlay_net
     routes = Routes(routing, pinned, link.index)
@@ -43,21 +43,29 @@ def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, 
         raise OSError(errno.EPROTO, "wireguard-go reports invalid peers") from None
     peers = {key: _find_overlay_address(status, net) for key, status in statuses.items()}
 
-    on_link = (*present.addresses, *present.routed, *peers.values())
-    in_use = {address for address in on_link if address is not None and address in net}
-
-    routed_outside_net = present.routed - in_use
-    for address in routed_outside_net:
-        routes.remove_tunnel(address)
-
-    not_yet_blocked = in_use - present.blocked
-    for address in not_yet_blocked:
-        routes.block(address, is_tunnelled=True)
+    # An overlay address is in use if the link has it, if it is routed into the link, or if a peer has it.
+    known_addresses = (*present.addresses, *present.routed, *peers.values())
+    in_use = {address for address in known_addresses if address is not None and address in net}
+    _repair_routes(routes, in_use, tunnelled=present.routed, blocked=present.blocked)
 
     own_address = _choose_own_address(present.addresses, net)
     all_blocked = present.blocked | in_use
     blocked = tuple(address for address in all_blocked if address in net)
     return Inheritance(address=own_address, peers=peers, allowed_ips=allowed_ips, blocked=blocked)
+
+
+def _repair_routes(
+    routes: Routes, in_use: set[Address], *, tunnelled: AbstractSet[Address], blocked: AbstractSet[Address]
+) -> None:
+    """Remove the tunnel routes into a former overlay net, and add the missing blocking routes. The new helper assumes
+    that each overlay address that is `in_use` has a blocking route."""
+    in_former_net = tunnelled - in_use
+    for address in in_former_net:
+        routes.remove_tunnel(address)
+
+    not_yet_blocked = in_use - blocked
+    for address in not_yet_blocked:
+        routes.block(address, is_tunnelled=True)
 
 
 def _parse_allowed_ips(peer: PeerStatus) -> tuple[Network, ...]:

@@ -58,15 +58,19 @@ def create_kernel_link(pinned: Pinned, node_key: bytes | None = None) -> WireGua
 def take_over_userspace_link(
     pinned: Pinned, uapi: socket.socket, node_key: bytes | None, *, keep: bool
 ) -> WireGuardLink:
-    """Flush wireguard-go's link, set its key, and bring it up. If the previous helper left it with the right key and
-    port, its tunnels are working, so nothing is changed. Raises OSError."""
-    port, private = read_userspace_device(uapi, pinned)
-    has_right_key = bool(private) if node_key is None else private == node_key  # without a node key, any will do
+    """Return wireguard-go's link, ready for use. Raises OSError.
+
+    If the previous helper has left it with the right key and port, its tunnels are working, so nothing is changed.
+    Otherwise it is emptied, given its key and port, and brought up.
+    """
+    current_port, current_key = read_userspace_device(uapi, pinned)
+    # Without a node key, any key will do.
+    has_right_key = bool(current_key) if node_key is None else current_key == node_key
 
     with _convert_errors_and_mute_log(pinned.interface), IPRoute() as routing:
         (link,) = routing.link("get", ifname=pinned.interface)
-        if has_right_key and port == pinned.wireguard_port and link.get_attr("IFLA_IFALIAS") == ALIAS:
-            public = bytes(PrivateKey(private).public_key)
+        if has_right_key and current_port == pinned.wireguard_port and link.get_attr("IFLA_IFALIAS") == ALIAS:
+            public = bytes(PrivateKey(current_key).public_key)
             return WireGuardLink(Backend.USERSPACE, link["index"], public, uapi=uapi, keep=keep)
 
         private, public = _make_key_pair(node_key)

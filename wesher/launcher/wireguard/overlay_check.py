@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_network
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Network
 from privhelper.options import Pinned
 from privhelper.rules import Surroundings, own_address, possible_addresses
 
@@ -28,7 +28,11 @@ class OverlayConflict(Exception):
 
 def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: str | None) -> str | None:
     """Return a warning about this host's networks inside the overlay net, or None. Raises OverlayConflict if they
-    prevent a start. `ipv6_remedy` comes from `link.find_ipv6_remedy`."""
+    prevent a start.
+
+    `surroundings` lists only what concerns the overlay net. `ipv6_remedy` says how to enable IPv6 on the interface, and
+    is None if there is no need to (`link.find_ipv6_remedy`).
+    """
     net = pinned.overlay_net
     if net.version == 6 and ipv6_remedy is not None:
         raise OverlayConflict(
@@ -38,9 +42,10 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     if net in surroundings.networks:
         raise OverlayConflict(f"the overlay net {net} is also a network of this host; choose a different --overlay-net")
 
-    needed_addresses = [ip_network(address) for address in surroundings.needed]  # its own, its gateways and resolvers
+    # The host needs its own addresses, and those of its gateways and resolvers.
+    needed_addresses = [ip_network(address) for address in surroundings.needed]
     networks_inside = (*surroundings.networks, *needed_addresses, *surroundings.lans)
-    displaced_address = _check_own_address(pinned, surroundings, networks_inside)
+    is_displaced = _must_move(pinned, surroundings, networks_inside)
 
     warnings = []
     if networks_inside:
@@ -48,8 +53,8 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
             f"networks of this host lie inside the overlay net {net}: {_format_widest(networks_inside)}; nodes with an "
             "address there are refused"
         )
-        if displaced_address is not None:
-            warning += f", and this node cannot use its first address, {displaced_address}"
+        if is_displaced:
+            warning += f", and this node cannot use its first address, {own_address(pinned, 0)}"
         warnings.append(warning)
     if surroundings.doubtful:
         warnings.append(
@@ -59,18 +64,18 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     return "; ".join(warnings) or None
 
 
-def _check_own_address(pinned: Pinned, surroundings: Surroundings, host_networks: Sequence[Network]) -> Address | None:
-    """Return this node's first address if one of `host_networks` keeps the node from using it, or else None. Raises
-    OverlayConflict if the node then has no other address to move to."""
+def _must_move(pinned: Pinned, surroundings: Surroundings, host_networks: Sequence[Network]) -> bool:
+    """Return whether one of `host_networks` keeps this node from using its first address, so that it must take one of
+    its others. Raises OverlayConflict if it must, but none of those is usable."""
     first_address = own_address(pinned, 0)
     covering = [network for network in host_networks if first_address in network]
     usable_addresses = possible_addresses(pinned, surroundings)
     if not covering:
-        return None
+        return False
     if first_address in usable_addresses:  # an address in a network from DHCP or a router is usable as a last resort
-        return None
+        return False
     if usable_addresses:  # the node can move to one of these
-        return first_address
+        return True
 
     if pinned.address_range is not None:
         fix = "have the owner revoke the token, and create one with a --range outside that network"

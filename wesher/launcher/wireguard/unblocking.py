@@ -42,15 +42,19 @@ class UnblockError(UserError):
 
 
 def unblock_as_root(interface: str) -> bool:
-    """Stop the helper of `interface`, remove its hosts entries, and return whether any address was unblocked. Do
-    nothing without CAP_NET_ADMIN, or in the helper's own container. Raises UnblockError."""
+    """Remove the blocking routes, routing rules and hosts entries of `interface`, stopping its helper first. Return
+    whether there were blocking routes to remove. Raises UnblockError.
+
+    Nothing is done without CAP_NET_ADMIN, or in the helper's own container.
+    """
     blocking_routes, routing_rules = _read_leftovers(interface)
     # If the helper is process 1, we are in its container, and would be killed along with it.
     if not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
         return False
 
     if not blocking_routes and not routing_rules:
-        # There is nothing to unblock. But hosts entries may be left, because unlike routes, they survive a reboot.
+        # There is nothing to unblock, so a running helper is left alone. Without a helper, there may be stale hosts
+        # entries, because unlike routes, they survive a reboot.
         if find_helper(interface) is None:
             _clear_names(interface)
         return False

@@ -122,10 +122,12 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
     program = find_program()
     tun = _create_tun(interface, _choose_tun_flags(program))
 
-    # In a container, the helper runs as the user that this process started as. That is uid 0 if the container engine
-    # gives no other user a capability.
-    helper = Credentials(os.getuid(), os.getgid()) if is_in_container() else user
-    listener, connection = _open_uapi(interface, helper, is_readable=helper != user)
+    # The UAPI socket must belong to the helper's user. On a host, that is `user` too. In a container, it is the user
+    # that this process started as, which is uid 0 if the container engine gives capabilities to no other user.
+    helper = user
+    if is_in_container():
+        helper = Credentials(os.getuid(), os.getgid())
+    listener, connection = _open_uapi(interface, helper, is_world_readable=helper != user)
     os.close(connection)
     ServiceManager(os.environ).ready(f"serving {interface}")
 
@@ -316,7 +318,7 @@ def make_taken_error(interface: str) -> LaunchError:
     return LaunchError(str(Fault.INTERFACE_OF_SERVICE(name=interface, unit=unit, provider=provider)))
 
 
-def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False) -> tuple[int, int]:
+def _open_uapi(interface: str, helper: Credentials, *, is_world_readable: bool = False) -> tuple[int, int]:
     """Create the UAPI socket, through which wireguard-go is configured, and return the file descriptors of the listener
     and of a connection to it. Raises LaunchError if it can't be created.
 
@@ -324,8 +326,8 @@ def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False
     path, and wireguard-go exits if the path disappears. The socket has a temporary name until it listens, because wg(8)
     removes a socket that refuses a connection.
 
-    `is_readable` gives everybody read permission, which a wireguard-go with another uid needs to watch the path. That
-    lets nobody else connect, because connecting takes write permission.
+    If wireguard-go has another uid than the helper, it can only watch a socket that `is_world_readable`. That lets
+    nobody else connect, because connecting takes write permission.
     """
     path = locate_uapi_socket(interface)
     temporary_path = f"{path}.new"
@@ -336,7 +338,7 @@ def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False
         with suppress(FileNotFoundError):
             os.unlink(temporary_path)
         # The directory may belong to another user. Unlike chmod, bind doesn't follow a symbolic link.
-        with umask(0o133 if is_readable else 0o177):
+        with umask(0o133 if is_world_readable else 0o177):
             listener.bind(temporary_path)
         listener.listen(4)
 
