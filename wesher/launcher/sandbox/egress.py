@@ -176,8 +176,11 @@ def _warn_of_refusal(error: OSError) -> None:
 
 
 def is_confined(uid: int) -> bool | None:
-    """Return whether a firewall keeps this user from localhost, by trying it, which needs no capability. Return None if
-    this process can't act as that user, or loopback is down."""
+    """Return whether a firewall keeps this user from localhost, or None if that can't be found out.
+
+    The test is to send a datagram as that user, because reading the firewall would take a capability. It tells nothing
+    if this process can't act as that user, or if loopback is down.
+    """
     try:
         with act_as(Credentials(uid, os.getegid())):
             if os.geteuid() != uid:
@@ -190,7 +193,9 @@ def is_confined(uid: int) -> bool | None:
         try:
             sender.sendto(b"", (str(LOOPBACK), 1))  # no table permits that port
         except OSError as error:
-            return True if error.errno == errno.EPERM else None
+            if error.errno == errno.EPERM:  # a firewall has dropped it
+                return True
+            return None
     return False
 
 
@@ -215,10 +220,10 @@ def _list_changes(egress: Egress, table: str, flags: TableFlag) -> Iterator[Chan
 def _list_chains(egress: Egress) -> list[Chain]:
     """Return the table's chains, with their rules.
 
-    A copy of the table in a saved ruleset would go on enforcing outdated ports, so such a copy is made harmless. The
-    names of _JUDGE_CHAIN and _REFUSE_CHAIN end in a space, and each has an unused twin without the space that accepts
-    everything. nft drops the space when it saves a ruleset, so the copy has one chain of each name, which begins with
-    the twin's `accept`.
+    If the administrator saves the ruleset and loads it later, the copy of this table must not enforce outdated ports.
+    So the names of _JUDGE_CHAIN and _REFUSE_CHAIN end in a space, and each of them has a *twin*: an unused chain that
+    has the same name without the space, and accepts everything. nft drops the space when it saves a ruleset. In the
+    copy, each chain is therefore merged with its twin, whose `accept` comes first.
     """
     is_agent = nft.match_user(egress.uid)
     tcp_and_udp = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
@@ -256,7 +261,9 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     # What the agent may reach even on this host.
     opens_no_connection = nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN)
     yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
-    yield _record_carrier(egress)  # no verdict: this makes the agent's own socket a caller, so WireGuard can answer it
+    # This rule has no verdict. A socket of the agent that sends to WireGuard on loopback becomes a caller, so that
+    # WireGuard can answer it.
+    yield _record_carrier(egress)
     for port in (egress.cluster_port, DNS_PORT):
         yield nft.match_field(nft.DESTINATION_PORT, port) + permit
     for port in (egress.wireguard_port, DISCARD_PORT):
@@ -265,7 +272,7 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
         yield _match_destination(destination) + permit
     yield _match_network(loopback) + is_udp + _match_caller(loopback) + permit
 
-    # Nothing else on this host, no broadcast and no metadata service. Callers may be anywhere else.
+    # Refuse the rest of this host, broadcasts and metadata services. Then permit UDP to the remaining callers.
     yield nft.match_output("lo") + refuse  # IP_PKTINFO gets a packet for any address delivered here
     yield nft.match_unless_unicast() + refuse
     for network in METADATA_SERVICES:
@@ -273,7 +280,7 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     for family in _FAMILIES:
         yield nft.match_family(family) + is_udp + _match_caller(family) + permit
 
-    # What it may only reach outside the tunnels.
+    # Refuse whatever else goes into a tunnel. Outside the tunnels, permit the contacts and the ports that NAT uses.
     yield nft.match_output(egress.interface) + refuse
     for destination in remote:
         yield _match_destination(destination) + permit
@@ -288,8 +295,7 @@ def _may_be_on_this_host(destination: Destination) -> bool:
 
 
 def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
-    """Yield the rules that record *callers*, which the agent may then answer: those who have sent to gossip or
-    WireGuard from an unusual port, as a node behind NAT or `wesher why` does.
+    """Yield the rules that record the senders of some incoming packets as *callers*, which the agent may then answer.
 
     Connection tracking knows them too, but turning it on would change how the whole host behaves under load.
 
@@ -305,10 +311,12 @@ def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
     is_from_low_port += nft.match_field(nft.SOURCE_PORT, MIN_NAT_PORT - 1, Comparison.AT_MOST)
 
     kinds_of_call = (
+        # A packet for our gossip or WireGuard from an unusual port, as a node behind NAT or `wesher why` sends it.
         _match_udp_port(egress.cluster_port) + is_from_unusual_port,
         _match_udp_port(egress.wireguard_port) + is_from_unusual_port + is_from_outside,
-        # WireGuard's messages to any port, which may belong to the operator's own VPN. The kernel attributes a tunnel's
-        # packets to the sender of the inner one, so the agent's traffic through that VPN must be permitted too.
+        # A message for any WireGuard on this host, such as the operator's own VPN. If the agent's traffic goes through
+        # that VPN, the kernel counts the encrypted packets as the agent's, so the VPN's server must be permitted too.
+        # UDP to higher ports is permitted anyway.
         is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_RESPONSE) + is_from_outside,
         is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_DATA) + is_from_outside,
     )

@@ -73,33 +73,38 @@ def list_missing_features() -> list[str]:
 
 
 def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSandbox:
-    """Build a sandbox that allows only `grants` and the system calls of `profile`. Raises NoSandbox."""
+    """Build a sandbox that allows only `grants` and the system calls of `profile`.
+
+    If seccomp or Landlock is unavailable or fails, strict mode raises NoSandbox. Otherwise the sandbox goes without
+    that layer, and its `remark` warns of this.
+    """
     check_kernel_support(mode)
     if mode == SANDBOX_OFF:
         warning = "sandbox off: neither seccomp nor landlock restricts this process"
         return PreparedSandbox(ruleset=None, program=None, is_strict=False, remark=warning)
 
     missing = list_missing_features()
-
-    def raise_or_note_missing(layer: str, error: OSError) -> None:
-        if mode == SANDBOX_STRICT:
-            raise NoSandbox(describe_layer_failure(layer, str(error.strerror))) from None
-        missing.append(f"{layer} ({error.strerror})")
-
     ruleset = program = None
     if landlock.get_abi_version() > 0:
         try:
             ruleset = landlock.make_ruleset(grants)
         except OSError as error:
-            raise_or_note_missing("landlock", error)
+            _raise_if_strict(mode, "landlock", error)
+            missing.append(f"landlock ({error.strerror})")
     if seccomp.is_available():
         try:
             program = seccomp.make_filter(profile)
         except OSError as error:
-            raise_or_note_missing("seccomp", error)
+            _raise_if_strict(mode, "seccomp", error)
+            missing.append(f"seccomp ({error.strerror})")
 
     remark = f"sandbox without {', '.join(missing)}" if missing else None
     return PreparedSandbox(ruleset=ruleset, program=program, is_strict=mode == SANDBOX_STRICT, remark=remark)
+
+
+def _raise_if_strict(mode: str, layer: str, error: OSError) -> None:
+    if mode == SANDBOX_STRICT:
+        raise NoSandbox(describe_layer_failure(layer, str(error.strerror))) from None
 
 
 def enter_sandbox(prepared: PreparedSandbox) -> Sequence[str]:
