@@ -37,7 +37,7 @@ from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.launcher.directories import hand_over_keys, has_permission
-from wesher.launcher.node_name import read_recorded_name, record_name
+from wesher.launcher.node_name import forget_name, read_recorded_name, record_name
 from wesher.launcher.spawn import LaunchError
 
 _MAX_REVOKED_BYTES: Final = 8 << 20  # 43,000 keys, more than any owner will revoke
@@ -107,13 +107,14 @@ def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key
 
         private_key = read_node_key(path, helper)
         if private_key is None:
-            # Forget the recorded node name first. Otherwise, after a crash, the new key could inherit the old key's.
-            record_name(directory, pinned.interface, "")
+            # Do this first, so that a crash can't leave the new key with the name that was recorded for the old one.
+            forget_name(directory, pinned.interface)
 
-            # The first start creates the file of revoked keys. After that, a missing node key means that the operator
-            # wants a new one, and not the link's old one.
+            # Every start with an owner creates the file of revoked keys, below. If that exists and the node key
+            # doesn't, the operator has deleted the key to get a new one, so the link's old key must not come back.
             is_first_start = not os.path.lexists(revoked_path)
-            private_key = _create_node_key(path, link_key if is_first_start else b"")
+            key_to_adopt = link_key if is_first_start else b""
+            private_key = _create_node_key(path, key_to_adopt)
 
         if not read_recorded_name(directory, pinned.interface):
             record_name(directory, pinned.interface, pinned.node_name)
@@ -131,7 +132,8 @@ def read_node_key(path: str, helper: Credentials) -> bytes | None:
     process or the user `helper` can't read it."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
-            if not has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH):
+            can_helper_read = has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH)
+            if not can_helper_read:
                 raise PermissionError(EACCES, os.strerror(EACCES))
             return _parse_private_key(file.read(100))
     except FileNotFoundError:
@@ -163,9 +165,9 @@ def _parse_private_key(text: bytes) -> bytes:
     raise ValueError("it is not a private key in base64")
 
 
-def _create_node_key(path: str, link_key: bytes) -> bytes:
-    """Save and return `link_key`, or a new key if that is empty, and warn that an owner must approve it."""
-    key = link_key or make_node_key()
+def _create_node_key(path: str, key_to_adopt: bytes) -> bytes:
+    """Save and return `key_to_adopt`, or a new key if that is empty, and warn that an owner must approve it."""
+    key = key_to_adopt or make_node_key()
     try:
         write_file(path, encode_node_key(key), overwrite=False)
     except OSError as error:

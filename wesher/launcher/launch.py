@@ -115,7 +115,8 @@ def launch(plan: LaunchPlan) -> NoReturn:
     config = plan.agent_config
     _reset_process_and_check_host(plan, (plan.agent_user, plan.helper_user))
     if plan.pinned.allow:
-        choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
+        # Called for its error alone: it refuses a kernel that is too old for --allow, before anything is created.
+        choose_table_flags(has_store=False)
 
     sockets = _open_and_store_sockets(plan)
     in_kernel = _run_preflight(plan)
@@ -300,9 +301,9 @@ def _update_recorded_name(plan: LaunchPlan) -> None:
 def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
     """Load the egress table, which limits where the agent can connect.
 
-    Return what the table enforces (None if there is no table), and a list of at most one file descriptor: the netlink
-    socket that was opened to own the table. An owned table lasts as long as that socket, so the log process must hold
-    it, because the agent can't outlive that process.
+    Return two things: what the table enforces (None if there is no table), and the file descriptors that the log
+    process must keep open. That is the netlink socket that owns the table, if one was opened. The kernel deletes an
+    owned table when its socket closes, and the log process is the one that the agent can't outlive.
 
     If an ordinary user starts wesher, agent and helper both run as that user. There is no table then, because it
     couldn't tell the agent from the user's other programs.
@@ -311,18 +312,18 @@ def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
     pinned = plan.pinned
     if config.sandbox == SANDBOX_OFF or plan.agent_user == plan.helper_user:
         return None, []
-    owner = open_owner()
-    if owner is None:
+    owning_socket = open_owner()
+    if owning_socket is None:
         return None, []
 
     egress = Egress(plan.agent_user.uid, pinned.interface, pinned.wireguard_port, config.destinations)
     # The name has our pid, because the last run's log process may be stuck on a paused terminal, and still own a table.
     table = name_table(f"{pinned.interface}.{os.getpid()}")
-    is_loaded = load_owned_table(egress, owner, table)
+    is_loaded = load_owned_table(egress, owning_socket, table)
     if not is_loaded:  # the kernel or nft is too old for an owned table
         is_loaded = load_table(egress)
     enforced = egress if is_loaded else None
-    return enforced, [owner.detach()]
+    return enforced, [owning_socket.detach()]
 
 
 def _hand_over_directories(plan: LaunchPlan) -> None:
@@ -331,7 +332,8 @@ def _hand_over_directories(plan: LaunchPlan) -> None:
 
 
 def _open_and_store_sockets(plan: LaunchPlan) -> list[int]:
-    """Return the file descriptors of the agent's sockets, which systemd keeps between runs. Raises LaunchError."""
+    """Open the agent's sockets, or reuse the last run's, and return their file descriptors. systemd keeps all but the
+    relay's socket for the next run. Raises LaunchError."""
     manager = ServiceManager(os.environ)
     restored = restore_sockets(os.environ, manager)
     with act_as(plan.agent_user):  # a firewall may filter packets by the owner of their socket

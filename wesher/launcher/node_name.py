@@ -48,15 +48,27 @@ def record_name(key_dir: str, interface: str, name: str, *, is_approved: bool = 
         with suppress(FileNotFoundError), act_as_owner(key_dir):
             if not name:
                 os.unlink(path)
-            elif read_record(key_dir, interface) != RecordedName(name, is_approved):
-                text = f"{name}\n"
-                if is_approved:
-                    text += f"{_APPROVED}\n"
-                write_file(path, text.encode("ascii"))
+                return
+
+            record = RecordedName(name, is_approved)
+            if read_record(key_dir, interface) != record:
+                write_file(path, _encode_record(record))
     except OSError as error:
         messages.warn(
             f"cannot record this node's name in {path}: {error.strerror}; fix that before you rename the host"
         )
+
+
+def forget_name(key_dir: str, interface: str) -> None:
+    """Remove the record. A failure is only a warning."""
+    record_name(key_dir, interface, "")
+
+
+def _encode_record(record: RecordedName) -> bytes:
+    text = f"{record.name}\n"
+    if record.is_approved:
+        text += f"{_APPROVED}\n"
+    return text.encode("ascii")
 
 
 def _locate(key_dir: str, interface: str) -> str:

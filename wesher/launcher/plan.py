@@ -65,6 +65,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
 
     is_service = options.has_separate_helper and "NOTIFY_SOCKET" in os.environ
     if is_service:
+        # If no address appears in time, the agent starts on loopback, and is given the error message.
         bind_address, no_address_error = _await_bind_address(options)
     else:
         bind_address = choose_bind_address(options)
@@ -85,7 +86,8 @@ def make_plan(options: StartOptions) -> LaunchPlan:
 
     open_sockets = partial(open_gossip_sockets, bind_address.bind, options.cluster_port)
     metrics = options.metrics
-    if metrics is not None and not no_address_error:
+    has_address = not no_address_error
+    if metrics is not None and has_address:
         config = replace(config, has_metrics_for_overlay=is_for_overlay(metrics, pinned.overlay_net))
         open_sockets = partial(open_with_metrics, open_sockets, metrics, pinned.overlay_net)
 
@@ -219,6 +221,7 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
     bind_addr = options.bind_addr
     is_specific = bind_addr is not None and not bind_addr.is_unspecified
     try:
+        # The "guests" here are this host's containers and virtual machines.
         guest_interfaces = {} if is_specific else find_guest_interfaces()
     except OSError as error:
         raise LaunchError(
@@ -230,9 +233,11 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
     try:
         chosen = select_bind_address(bind_addr, options.bind_iface, host_addresses, find_default_route_sources())
     except NoAddress as error:
-        if options.advertise_addr is None or options.bind_iface is not None:
+        can_do_without = options.advertise_addr is not None and options.bind_iface is None
+        if not can_do_without:
             raise LaunchError(str(error)) from None
-        chosen = BindAddress(bind_addr or IPv4Address(0), b"")  # --advertise-addr supplies what is missing
+        wildcard = IPv4Address(0)
+        chosen = BindAddress(bind=bind_addr or wildcard, advertised=b"")  # filled in from --advertise-addr below
 
     if options.advertise_addr is not None:
         chosen = replace(chosen, advertised=options.advertise_addr.packed, why="from --advertise-addr")

@@ -100,19 +100,20 @@ def take_hosts_file_from_stdin(path: str) -> int | None:
 
 
 def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> list[socket.socket]:
-    """Return the sockets of the last run, if any, UDP first, and have the service manager drop its duplicates."""
+    """Return the sockets that the service manager has kept from the last run, UDP first, and empty its store."""
     passed = take_listen_fds(environment, os.getpid())
     if not passed:
         return []
 
-    # Drop whatever is stored under any name, because a hostile agent may have stored its connection to the helper.
+    # A hostile agent may have stored its connection to the helper, under any name. So the manager must drop everything
+    # in its store, and we close every file descriptor that doesn't have our name.
     stored_names = {name for name, _ in passed}
     for name in stored_names:
         manager.send(f"FDSTOREREMOVE=1\nFDNAME={name}")
     for name, fd in passed:
         if name != _FD_NAME:
             os.close(fd)
-    wait_for_barrier(manager)
+    wait_for_barrier(manager)  # until the manager has read those messages
 
     sockets = [socket.socket(fileno=fd) for name, fd in passed if name == _FD_NAME]
     # Descending order puts UDP first, because SOCK_DGRAM is 2 and SOCK_STREAM is 1.
@@ -326,18 +327,20 @@ def open_with_metrics(
     Failing to open the metrics socket is only a warning, because the tunnels may be the only way into this host.
     """
     metrics_address = _choose_metrics_address(endpoint, overlay_net)
-    for_metrics = []
-    for_gossip = []
+    restored_for_metrics = []
+    restored_for_gossip = []
     for restored in restored_sockets:
         if restored.type == socket.SOCK_STREAM and restored.getsockname()[:2] == metrics_address:
-            for_metrics.append(restored)
+            restored_for_metrics.append(restored)
         else:
-            for_gossip.append(restored)
+            restored_for_gossip.append(restored)
 
-    gossip_sockets = open_gossip_sockets(for_gossip)
-    if not for_metrics:
-        try:
-            for_metrics.append(open_metrics_socket(endpoint, overlay_net))
-        except LaunchError as error:
-            messages.warn(str(error))
-    return [*gossip_sockets, *for_metrics]
+    gossip_sockets = open_gossip_sockets(restored_for_gossip)
+    if restored_for_metrics:
+        return [*gossip_sockets, *restored_for_metrics]
+
+    try:
+        return [*gossip_sockets, open_metrics_socket(endpoint, overlay_net)]
+    except LaunchError as error:
+        messages.warn(str(error))
+        return list(gossip_sockets)

@@ -63,18 +63,19 @@ _HOSTS_LINK: Final = "/etc/systemd/system/basic.target.wants/wesher-hosts.servic
 
 
 def block_known_addresses() -> None:
-    """Block the addresses of known nodes and the accepted subnets, using the settings in the environment."""
-    # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever we can parse.
+    """Block the addresses of known nodes and the accepted subnets, using the settings in the environment.
+
+    An invalid setting counts as unset. It will keep wesher from starting, so the addresses need blocking all the more.
+    """
     settings = Settings(os.environ)
     defaults = StartOptions.from_values({})
     explicit_net = _parse_if_valid("overlay-net", settings.get_explicit("overlay-net"))
+    is_net_known = explicit_net is not None
     net = explicit_net or defaults.overlay_net
     key_dir = settings.parse_if_valid("key-dir") or defaults.key_dir
     interface = settings.parse_if_valid("interface") or defaults.interface
 
-    routes: list[AcceptedSubnet] = []
-    for text in settings.get_text("accept-routes").split(","):  # one by one, so that a bad one doesn't spoil the rest
-        routes += _parse_if_valid("accept-routes", text) or ()
+    routes = _parse_valid_routes(settings.get_text("accept-routes"))
 
     # If the interface has been renamed in the settings, the addresses may still be recorded under its former name.
     recorded_interface = find_former_interface(key_dir, interface) or interface
@@ -84,7 +85,15 @@ def block_known_addresses() -> None:
         interface=recorded_interface,
         accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
     )
-    _block_addresses(pinned, key_dir, is_net_known=explicit_net is not None)
+    _block_addresses(pinned, key_dir, is_net_known=is_net_known)
+
+
+def _parse_valid_routes(accept_routes: str) -> list[AcceptedSubnet]:
+    """Parse the entries of --accept-routes one by one, so that an invalid one doesn't spoil the rest."""
+    routes: list[AcceptedSubnet] = []
+    for text in accept_routes.split(","):
+        routes += _parse_if_valid("accept-routes", text) or ()
+    return routes
 
 
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
@@ -97,19 +106,18 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
             messages.warn(warning)
         if service.helper is None:
             return
-        words, variables = read_command(service.helper)
+        arguments, environment = read_command(service.helper)
     except NoUnit as error:
         messages.warn(f"the helper keeps its current settings: {error}")
         return
 
     helper_unit = service.helper["Id"].removesuffix(".service")
     running = find_helper_of_service(helper_unit)
-    if running is not None and service.settings["NRestarts"]:
-        # systemd is restarting the agent after a crash. Unless a node name is configured, keep the running helper's,
-        # even if the host name has changed.
-        variables = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | variables
+    if running is not None and service.settings["NRestarts"]:  # systemd is restarting the agent after a crash
+        # Keep the running helper's node name, even if the host name has changed. A configured name takes precedence.
+        environment = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | environment
     _update_recorded_name(service.options)
-    wanted = parse_arguments(words, variables)
+    wanted = parse_arguments(arguments, environment)
 
     if running is None:
         _prepare_helper_start(helper_unit, wanted, service, report)
@@ -169,18 +177,21 @@ def restore_held_names(report: Callable[[str], None]) -> None:
 def _restore_held_names_once(report: Callable[[str], None]) -> bool:
     """Restore the names of each mesh whose hosts file no helper is watching, and return whether any were missing."""
     has_restored = False
-    for link in _list_blocking_links():
-        blocking_unit = os.path.basename(link).removesuffix(".service")  # such as wesher-block@lab
+    for symlink in _list_blocking_links():  # one for each mesh that is blocked at boot
+        blocking_unit = os.path.basename(symlink).removesuffix(".service")  # such as wesher-block@lab
         helper_unit = blocking_unit.replace("-block", "-privhelper", 1)
         if _is_watching_hosts_file(helper_unit):
             continue
 
         try:
-            words, variables = read_command(read_properties(helper_unit))
-            wanted = parse_arguments(words, variables)
-            if wanted.pinned.etc_hosts and restore_names(wanted.pinned, wanted.key_dir):
+            arguments, environment = read_command(read_properties(helper_unit))
+            wanted = parse_arguments(arguments, environment)
+            if not wanted.pinned.etc_hosts:
+                continue
+            were_names_missing = restore_names(wanted.pinned, wanted.key_dir)
+            if were_names_missing:
                 report(f"restored the nodes' names in {wanted.pinned.hosts_file}")
-                count_removal(wanted.pinned.interface)
+                count_removal(wanted.pinned.interface)  # repeated removals are diagnosed as a fault
                 has_restored = True
         except (FileNotFoundError, SystemExit):  # nothing was recorded, or `parse_arguments` has printed an error
             continue
