@@ -97,6 +97,11 @@ class Sources(NamedTuple):
     patterns: Sequence[str]
     guests: Sequence[ServedGuest]
 
+    @property
+    def is_filtered(self) -> bool:
+        """Whether --from was given."""
+        return bool(self.word)
+
     @classmethod
     def find(cls, word: str, inventory: Inventory, facts: Mapping[str, Facts]) -> Sources:
         """Return the devices that `word` stands for. Raises CommandError if it is no group and matches no device,
@@ -145,9 +150,10 @@ def _describe_expiries(guests: Sequence[Guest]) -> Iterator[str]:
 
 
 def access(project: Project, words: Sequence[str], source: str, *, as_json: bool) -> None:
-    """Show who can reach the nodes or ports in `words`, or with a `source`, what that can reach of them.
+    """Show who can reach the nodes in `words`, each of which is NODE or NODE:PORT. No words mean all nodes.
 
-    Every node is asked, because each only knows its own guests. Raises CommandError if the result may be incomplete.
+    `source` is the value of --from. If it is set, only the access of the devices that match it is shown. Every node is
+    asked, because each knows only its own guests. Raises CommandError if the result may be incomplete.
     """
     file = project.read_trusted()
     inventory = file.inventory
@@ -178,7 +184,8 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
         _warn_of_expiry_problems(inventory, facts)
         firewalls.quote_closed_ports(file, chosen_facts, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
-        if not words:
+        is_about_whole_mesh = not words
+        if is_about_whole_mesh:
             census.require_all_listed(nodes.values(), inventory)
 
 
@@ -249,7 +256,8 @@ class _Report:
         """Print the sentences, the table, the members without a login, and the notes about guests."""
         sentences = list(self._answers)
         is_all_closed = not self._permissions and not self.failures
-        if self.sources.word and targets and is_all_closed and not sentences:
+        has_nothing_to_show = is_all_closed and not sentences
+        if self.sources.is_filtered and targets and has_nothing_to_show:
             labels = abbreviate_list([target.label for target in targets])
             sentences.append(f"No port of {labels} is open to {self.sources.word}.")
 
@@ -346,8 +354,10 @@ def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     # With another `unsigned`, a name in the rules may be somebody else's, and with other `accept-routes`, so may a
     # guest's address. Even the file's rules then don't say who is admitted.
     has_relevant_drift = any(setting in finding.drift for setting in ("allow", "unsigned", "accept-routes"))
+    follows_file = not finding.silence and not has_relevant_drift  # `silence` says why it has no usable report
     is_wide_open = finding.verdict is Verdict.WIDE_OPEN
-    if (finding.silence or has_relevant_drift) and not is_wide_open:
+    are_rules_known = follows_file or is_wide_open
+    if not are_rules_known:
         return None
 
     member = finding.member
@@ -415,7 +425,7 @@ def _list_permissions(target: Target, sources: Sources, inventory: Inventory, po
 
         admitted = list(_list_admitted_nodes(target, sources, rule, inventory))
         admitted += _list_admitted_guests(target, sources, rule, reached)
-        if sources.word and not admitted:
+        if sources.is_filtered and not admitted:
             continue
 
         yield Permission(

@@ -172,9 +172,18 @@ class Adding:
         # For a host that is approved already, we only add its login to the file. Its settings are left alone, because
         # this command, unlike `apply`, doesn't try a change out and undo it if it fails.
         new_hosts = {name: facts for name, facts in hosts.items() if name not in mesh.joined_facts}
-        unshown_reach: Sequence[terminal.Shown] = ()  # what they will reach, unless the user has seen that table
+
+        # A table shows what the new hosts will be able to reach. It comes with the question about their settings or, if
+        # there is no such question, with the one about signing.
+        reach_for_signing: Sequence[terminal.Shown] = ()
         if new_hosts:
-            unshown_reach = self._prepare(mesh, new_hosts)
+            reach = describe_reach(list(new_hosts), self.file, mesh.other_facts | mesh.joined_facts)
+            self._choose_addresses(mesh, new_hosts)
+            has_settings = self._confirm_settings(new_hosts, mesh, reach)
+            if not has_settings:
+                reach_for_signing = reach
+            self._confirm_missing_rules(new_hosts)
+
             self._install(_list_bare_hosts(new_hosts), mesh.nodes)
             self._confirm_lost_logins(mesh, hosts, new_hosts)
             self._bring_up(new_hosts, mesh.nodes, founder)
@@ -184,7 +193,7 @@ class Adding:
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
 
         self._approve(mesh, census.list_running(facts))
-        signed = mesh.signing.sign(reach=unshown_reach, yes=self.choices.yes)
+        signed = mesh.signing.sign(reach=reach_for_signing, yes=self.choices.yes)
         self.project.edit(write_logins({name: session.hosts[name].login for name in hosts}))
         mesh.signing.deliver(session, signed)
         self._await_tunnels(facts, is_alone=len(mesh.signing.nodes) == 1)
@@ -203,29 +212,13 @@ class Adding:
                 joined_facts[name] = facts
         return _Mesh(signing, other_facts, joined_facts, nodes=census.list_running(other_facts | joined_facts))
 
-    def _prepare(self, mesh: _Mesh, new_hosts: Mapping[str, Facts | None]) -> Sequence[terminal.Shown]:
-        """Choose the new hosts' addresses, refuse what can't work, and ask about their settings.
-
-        The user should see a table of what the hosts will reach with the first question that they are asked. Return
-        that table if it is still to be shown, or an empty list if it came with the question about the settings.
-        """
-        names = list(new_hosts)
-        reach = describe_reach(names, self.file, mesh.other_facts | mesh.joined_facts)
+    def _choose_addresses(self, mesh: _Mesh, new_hosts: Mapping[str, Facts | None]) -> None:
+        """Choose an address for each new host. Raises CommandError if its name or its owners rule it out."""
         for name, facts in new_hosts.items():
             mesh.signing.ledger.check_name(name)
             self._addresses[name] = mesh.signing.choose_address(name, self._addresses.values())
             if facts and facts.running:
                 self._refuse_other_owners(name, facts.running)
-
-        updates = {name: effects.Update.between({}, self.file.select(name)) for name in names}
-        if any(update.changes for update in updates.values()):
-            self._confirm_settings(updates, mesh.signing.nodes.values(), reach)
-            reach = []
-
-        hosts_without_rules = [name for name in names if self.file.overlooks(name)]
-        problem = "the file has access rules, but none for"  # the names follow
-        effects.confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
-        return reach
 
     def _refuse_other_owners(self, name: str, node: Running) -> None:
         """Raise CommandError if the host has owners, and none of them is in the file."""
@@ -235,13 +228,24 @@ class Adding:
             fix = login.adapt_commands(f"sudo wesher set --force owner={describe_value(owner_keys)}")
             raise CommandError(f"{name} has other owners. If it belongs to this mesh, run this on it first: {fix}")
 
-    def _confirm_settings(
-        self, updates: Mapping[str, effects.Update], nodes: Iterable[Running], reach: Sequence[terminal.Shown]
-    ) -> None:
-        """Raise CommandError unless the user agrees to the settings. No node's text is among what is shown."""
-        changes = effects.describe_changes(updates, self.file, census.list_names(nodes, self.file.inventory))
+    def _confirm_settings(self, new_hosts: Collection[str], mesh: _Mesh, reach: Sequence[terminal.Shown]) -> bool:
+        """If the file has settings for the new hosts, show them with the `reach` table, and ask the user. Return
+        whether it has any. Raises CommandError unless the user agrees. No node's text is among what is shown."""
+        updates = {name: effects.Update.between({}, self.file.select(name)) for name in new_hosts}
+        if not any(update.changes for update in updates.values()):
+            return False
+
+        known_names = census.list_names(mesh.signing.nodes.values(), self.file.inventory)
+        changes = effects.describe_changes(updates, self.file, known_names)
         question = f"Set up {abbreviate_list(list(updates))} with these settings?"
         terminal.confirm(question, *changes, "", *reach, is_given=self.choices.yes, no="nothing was changed")
+        return True
+
+    def _confirm_missing_rules(self, new_hosts: Collection[str]) -> None:
+        """Raise CommandError if the file's access rules leave out a new host, unless the user wants it wide open."""
+        hosts_without_rules = [name for name in new_hosts if self.file.overlooks(name)]
+        problem = "the file has access rules, but none for"  # the names follow
+        effects.confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
 
     def _install(self, bare_hosts: Sequence[str], nodes: Collection[str]) -> None:
         """Install wesher from the release or, without one, from the node that --installer-from names."""
@@ -288,8 +292,9 @@ class Adding:
     def _join(self, host: Host, invitation: Invitation) -> None:
         """Give a host its settings, and have it join the mesh. Raises HostError if that fails."""
         facts = host.ask(GetFacts(), Facts)
-        if facts.is_container:
-            if facts.running is None or not facts.running.owners:
+        if facts.is_container:  # containers join by themselves, when they are started with a token
+            has_joined = facts.running is not None and bool(facts.running.owners)
+            if not has_joined:
                 raise InContainer(
                     "it runs in containers; start them with a token from `wesher-owner invite`, as described in "
                     "docs/guides/containers.md#add-a-node, and run this command again"
@@ -304,7 +309,7 @@ class Adding:
 
         # The host may be in another mesh. `wesher join` would then refuse, so it runs before any setting is changed.
         facts = self._run_join(host, invitation)
-        if require_running(facts).is_approved:
+        if require_running(facts).is_approved:  # it is a node of this mesh already, which `_enrol` must not rename
             check_name(host, facts)
         self._enrol(host, facts)
 
@@ -331,12 +336,14 @@ class Adding:
         name = host.name
         address = self._addresses[name]
 
+        # The address is left empty if it is the one that the node derives from its name anyway.
         identity = {
             "WESHER_OWNER": describe_value(inventory.owner_keys),
             "WESHER_OVERLAY_NET": str(inventory.net),
             "WESHER_ADDRESS": "" if is_derived(inventory.net, name.encode(), address) else str(address),
         }
-        if dict(facts.settings).get("WESHER_UNSIGNED") == "all":
+        admits_any_unapproved_node = dict(facts.settings).get("WESHER_UNSIGNED") == "all"
+        if admits_any_unapproved_node:
             identity["WESHER_UNSIGNED"] = ""
         if facts.name.raw != name:
             identity["WESHER_NODE_NAME"] = name
@@ -350,14 +357,15 @@ class Adding:
         terminal.quote(name, answer.warnings)
 
     def _check(self, host: Host, new_hosts: Collection[str]) -> Facts:
-        """Return a node's facts. Raises HostError unless it runs as it must before it may have a tunnel: with the
-        file's name, owners and overlay net and, if it is new, with its access rules."""
+        """Return a node's facts. Raises HostError unless it is ready to be approved: it must run with the file's
+        name, owners and overlay net. A new host must also run with its access rules."""
         inventory = self.file.inventory
         facts = check_name(host, _await_start(host))
         node = require_running(facts)
 
         owners = describe_value(inventory.owner_keys)
-        if not node.owners and dict(facts.settings).get("WESHER_OWNER") == owners:  # it was started by hand
+        are_owners_configured = dict(facts.settings).get("WESHER_OWNER") == owners
+        if are_owners_configured and not node.owners:  # it was started by hand, so nothing has restarted it
             raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
         has_our_owners = bool(node.owners) and set(node.owners) <= set(inventory.owner_keys)
         has_keys = node.public_key is not None and node.gossip_key is not None

@@ -193,16 +193,21 @@ def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = N
     """Return a sentence about the first node that doesn't see another one alive, or "" if all see each other. With
     `signers`, they must also see each other as approved by one of those."""
     for name, node in nodes.items():
-        seen = set()
-        for member in node.members:
-            is_accepted = signers is None or member.signer in signers
-            if member.state == "alive" and is_accepted:
-                seen.add(member.name.raw)
-
+        seen_names = _list_seen_names(node, signers)
         for other in nodes:
-            if other == name or other in seen:
+            if other == name or other in seen_names:
                 continue
             if signers is None:
                 return f"{name} cannot see {other}"
             return f"{name} cannot see {other} as an approved node"
     return ""
+
+
+def _list_seen_names(node: Running, signers: Collection[bytes] | None) -> set[str]:
+    """Return the names of the members that the node sees alive and, with `signers`, approved by one of those."""
+    names = set()
+    for member in node.members:
+        is_accepted = signers is None or member.signer in signers
+        if member.state == "alive" and is_accepted:
+            names.add(member.name.raw)
+    return names

@@ -33,11 +33,12 @@ class Closing:
     guard: LockoutGuard
     select_wanted: Callable[[Facts], Mapping[str, str]]
     updates: dict[str, Update] = field(default_factory=dict)
-    left: list[str] = field(default_factory=list)  # the nodes on which something remains open
+    still_open_nodes: list[str] = field(default_factory=list)  # those on which something remains open
 
     def plan(self, nodes: Iterable[Facts]) -> None:
-        """Fill `updates` with the changes that would take access away on each node, and `left` with the nodes on which
-        something would remain open. A node that can't make its change is also marked as failed in the session."""
+        """Fill `updates` with the changes that would take access away on each node, and `still_open_nodes` with the
+        nodes on which something would remain open. A node that can't make its change is also marked as failed in the
+        session."""
         for node in nodes:
             try:
                 changes = self._narrow(node)
@@ -47,11 +48,12 @@ class Closing:
 
             settings = dict(node.settings)
             if self._stays_partly_open(node, settings | changes):
-                self.left.append(node.name.raw)
+                self.still_open_nodes.append(node.name.raw)
             if changes:
                 self.updates[node.name.raw] = Update.of(settings, list_changes(settings, changes))
 
-        # The user must not be offered what a node will refuse, such as a rule that cuts off an open connection.
+        # Ask each node whether it accepts its update, and drop those that are refused. The user must not be offered
+        # what a node will refuse, such as a rule that cuts off an open connection.
         _, refusals = self.session.try_each(self._ask_for_plan, self.updates)
         for name, refusal in refusals.items():
             del self.updates[name]
@@ -85,7 +87,7 @@ class Closing:
 
     def _give_up(self, name: str, error: HostError) -> None:
         self.session.add_failure(name, error)
-        self.left.append(name)
+        self.still_open_nodes.append(name)
 
     def _ask_for_plan(self, host: Host) -> tuple[Apply, Sequence[str]]:
         """Return the request that closes the node, and its warnings. Raises HostError if it refuses.

@@ -447,7 +447,7 @@ class Rollout:
             self.show_members(on_stderr=True)
 
         unfinished = self.serving.list_unfinished(withdrawn)
-        maybe_open = list(dict.fromkeys((*unfinished, *closing.left, *unknown, *failing_members)))
+        maybe_open = list(dict.fromkeys((*unfinished, *closing.still_open_nodes, *unknown, *failing_members)))
         fully_closed = [name for name in dict.fromkeys(closed) if name not in maybe_open]
         error.add_note(describe_outcome(fully_closed, maybe_open))
         raise error

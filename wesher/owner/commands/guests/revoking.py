@@ -334,7 +334,7 @@ class GuestRevocation:
         closed = closing.carry_out()
 
         filtering = [name for name in closed if closing.updates[name].new.rules]
-        terminal.say(*describe_outcome(filtering, closing.left).splitlines())
+        terminal.say(*describe_outcome(filtering, closing.still_open_nodes).splitlines())
 
 
 def _leave_out(node: Facts, names: Collection[str], addresses: Collection[Address]) -> dict[str, str]:
