@@ -109,7 +109,14 @@ class _Failure(NamedTuple):
 
     outcome: Outcome
     until: float
-    had_terminal: bool
+    was_asking_allowed: bool
+
+    def is_repeated(self, *, may_ask: bool) -> bool:
+        """Return whether to repeat this failure instead of trying a new login, in which ssh `may_ask` the user."""
+        if time.monotonic() >= self.until:
+            return False
+        is_asking_newly_allowed = may_ask and not self.was_asking_allowed  # the user's answer might help
+        return not is_asking_newly_allowed
 
 
 def _suspect_nobody(_hop: Connection) -> bool:
@@ -194,9 +201,9 @@ class Connection:
         self._require_consent()
         was_open = self.is_open
         if not was_open:
-            failed = self._prepare(may_ask=False)
-            if failed:
-                return failed
+            obstacle = self._prepare_login(may_ask=False)
+            if obstacle is not None:
+                return obstacle
 
         options = [*self._list_options(may_ask=False), "-oLogLevel=ERROR"]
         if "sessiontype" in self.configuration:  # an ssh that is too old to list this would reject these options
@@ -205,11 +212,11 @@ class Connection:
 
         done = strip_noise(exchange(command, data, timeout_s, variables=_NO_QUESTIONS, max_bytes=max_bytes))
         if done.status == SSH_FAILED and not was_open:
-            return self._fail(done.errors, had_terminal=False)
+            return self._record_failure(done.errors, was_asking_allowed=False)
         return done
 
     def open(self, *, may_ask: bool) -> Outcome | None:
-        """Log in, unless the connection is open already. Return None on success, or else the failed login's outcome.
+        """Log in, unless the connection is open already. Return the outcome of a failed login, if there is one.
 
         No command is run, because a jump host may forbid that.
         """
@@ -219,24 +226,35 @@ class Connection:
                 return None
             if self._is_jump_host and self.borrow():
                 return None
-            if failed := self._prepare(may_ask=may_ask):
-                return failed
+            obstacle = self._prepare_login(may_ask=may_ask)
+            if obstacle is not None:
+                return obstacle
+            return self._log_in(may_ask=may_ask)
 
-            # If this is a jump host, and the user's own ssh would leave every hop up to it open, do the same. Setting
-            # `is_borrowed` makes the new master use their ControlPath.
-            is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
-            self.is_borrowed = is_kept and not self.has_suspect_hop
-            has_terminal = may_ask and self.may_have_terminal
-            self.has_asked |= has_terminal
-            try:
-                done = self._start_master(has_terminal=has_terminal)
-            except Unresponsive as error:
-                return self._fail(str(error), had_terminal=may_ask)
+    def _log_in(self, *, may_ask: bool) -> Outcome | None:
+        """Start a new master. Return the outcome of a failed login, if there is one."""
+        self.is_borrowed = self._should_stay_open_for_user()  # this decides which ControlPath the master gets
+        has_terminal = may_ask and self.may_have_terminal
+        if has_terminal:
+            self.has_asked = True
 
-            self.failure = None
-            if done.status:
-                return self._fail("", had_terminal=may_ask)
-            return None
+        try:
+            done = self._start_master(has_terminal=has_terminal)
+        except Unresponsive as error:
+            return self._record_failure(str(error), was_asking_allowed=may_ask)
+
+        self.failure = None
+        if done.status != 0:
+            return self._record_failure("", was_asking_allowed=may_ask)  # ssh's errors are in its log
+        return None
+
+    def _should_stay_open_for_user(self) -> bool:
+        """Return whether this is a jump host, and the user's own ssh would leave it and every hop before it open.
+
+        We then do the same, unless any hop is suspect.
+        """
+        is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
+        return is_kept and not self.has_suspect_hop
 
     def _start_master(self, *, has_terminal: bool) -> Outcome:
         """Run an ssh that logs in, and then stays in the background. It writes its errors to the log."""
@@ -275,17 +293,14 @@ class Connection:
         if self.has_suspect_hop and not self.has_consent:
             raise Unresponsive("its login may lead to or through a host that is being locked out")
 
-    def _prepare(self, *, may_ask: bool) -> Outcome | None:
-        """Get ready for a new login: clear the log, and connect to the jump host, if any. Return None on success.
+    def _prepare_login(self, *, may_ask: bool) -> Outcome | None:
+        """Clear the log, and connect to the jump host, if any. Return the obstacle to a new login, if there is one.
 
-        Otherwise return the outcome of the jump host's failed login, or repeat that of our own recent failure. A
-        failure without the terminal isn't repeated if ssh `may_ask` this time.
+        An obstacle is the outcome of a failed login: either our own recent one, or the jump host's.
         """
-        last = self.failure
-        if last and time.monotonic() < last.until:
-            adds_terminal = may_ask and not last.had_terminal
-            if not adds_terminal:
-                return last.outcome
+        last_failure = self.failure
+        if last_failure is not None and last_failure.is_repeated(may_ask=may_ask):
+            return last_failure.outcome
 
         with suppress(FileNotFoundError):
             os.unlink(self._log)
@@ -293,10 +308,10 @@ class Connection:
             return None
         return self._jump_host.open(may_ask=may_ask)
 
-    def _fail(self, errors: str, *, had_terminal: bool) -> Outcome:
-        """Return the outcome of a failed login, with ssh's log.
+    def _record_failure(self, errors: str, *, was_asking_allowed: bool) -> Outcome:
+        """Remember a failed login, and return its outcome, which includes ssh's log.
 
-        If a rate limit may apply, `_prepare` repeats this outcome for a while instead of trying again.
+        If a rate limit may apply, `_prepare_login` repeats this outcome for a while instead of trying again.
         """
         errors = f"{self.read_log()}\n{errors}"
         if self._jump_host and "Session open refused" in errors:  # only the jump host's master has been told why
@@ -307,12 +322,12 @@ class Connection:
 
         if REFUSED.search(errors):
             retry_after_s = RATE_LIMIT_S
-        elif self._is_jump_host:  # or each node behind it would try again at once
+        elif self._is_jump_host:  # without a pause, each node behind it would try again at once
             retry_after_s = _JUMP_HOST_PAUSE_S
         else:
             retry_after_s = 0
-        self.failure = _Failure(outcome, until=time.monotonic() + retry_after_s, had_terminal=had_terminal)
-        self.is_borrowed = False
+        self.failure = _Failure(outcome, until=time.monotonic() + retry_after_s, was_asking_allowed=was_asking_allowed)
+        self.is_borrowed = False  # we have no working master to share with the user's own ssh
         return outcome
 
     def read_log(self) -> str:

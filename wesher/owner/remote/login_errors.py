@@ -66,7 +66,9 @@ def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
     if probe.status == SSH_FAILED:
         explanation = _explain_own_tunnel(host, probe.errors, trusted) or _explain_ssh(host, probe.errors)
         raise Unreachable(*probe.error_lines, explanation)
-    if probe.status not in tuple(Root):
+
+    has_run_script = probe.status in tuple(Root)  # the probe's script always exits with a value of `Root`
+    if not has_run_script:
         raise HostError(
             *probe.output.decode("latin-1").splitlines()[:3],
             *probe.error_lines[:3],
@@ -76,7 +78,7 @@ def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
     if probe.status == Root.NO_SUDO:
         raise HostError(f"sudo is not installed; log in as root@{host.login.host}")
     if probe.status == Root.PASSWORD:
-        check_sudo(host, probe)
+        check_sudo(host, probe)  # the script gives this status for any failure of sudo, even if no password helps
     return Root(probe.status)
 
 

@@ -18,23 +18,25 @@ _ON_THE_INTERNET: Final = IPv4Address("198.51.100.1")
 
 
 def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> str:
-    """Return the cause and the fix if ssh's connection to `host`, or to its first jump host, takes a guest's exit.
+    """Return the cause and the fix if a guest's exit may have broken the login to `host`, or else "".
 
-    Otherwise return "". `is_resolved` says whether ssh could look up the host's name. If it couldn't, the exit's DNS
-    server may be what has failed.
+    If this computer is a guest with its exit switched on, its internet traffic goes through the node that serves it.
+    `is_resolved` says whether ssh could look up the host's name. If it couldn't, the exit's DNS server may have failed.
     """
     guest = _find_own_guest(inventory, _ON_THE_INTERNET)
-    if guest is None or not host.route:
+    if guest is None:  # no exit is switched on
+        return ""
+    if not host.uses_ssh:
         return ""
 
-    first_hop = host.route[-1].configuration.get("hostname", "")  # the route runs from the host back to us
-    target = _resolve(first_hop) if is_resolved else None
-    # Without an address to check, the exit remains a possible cause.
-    if target is not None and not _takes_exit(inventory, guest, target):
+    first_hop = host.route[-1].configuration.get("hostname", "")  # the jump host nearest to us, or else the host
+    address = _resolve(first_hop) if is_resolved else None
+    if address is not None and not _takes_exit(inventory, guest, address):
         return ""
 
+    # Either the login takes the exit, or we have no address to check and can't rule that out.
     via = inventory.guests[guest].via
-    if target is not None and _is_serving_node(host, inventory, via, (first_hop, str(target))):
+    if address is not None and _is_serving_node(host, inventory, via, (first_hop, str(address))):
         return (
             f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
             f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"

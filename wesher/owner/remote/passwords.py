@@ -29,7 +29,7 @@ class Passwords:
 
     path: str
     _accepted: dict[str, str] = field(default_factory=dict, repr=False)  # by destination
-    _previous: str = ""  # the last destination for which one was typed
+    _last_typed_for: str = ""  # the last destination for which a password was typed
 
     def provide(self, host: Host, *, may_share: bool = True) -> None:
         """Give the host a password that its sudo accepts. Ask the user, unless one that we already have works.
@@ -46,32 +46,37 @@ class Passwords:
         if known_password is not None:
             if self._try(host, known_password):
                 return
-            self._share(destination, None)  # it has another password now, so it leaves its group
+            self._leave_group(destination)  # it has another password now
             sharers = []
 
-        offered = self._previous if may_share and not sharers else ""
-        self._ask(host, sharers, offered)
+        if may_share and not sharers:
+            self._ask(host, sharers, suggested_partner=self._last_typed_for)
+        else:
+            self._ask(host, sharers)
 
-    def _ask(self, host: Host, sharers: Sequence[str], offered: str) -> None:
-        """Have the user type the host's password, or press Enter to reuse that of the destination `offered`, if any."""
+    def _ask(self, host: Host, sharers: Sequence[str], suggested_partner: str = "") -> None:
+        """Have the user type the host's password, and try it.
+
+        If there is a `suggested_partner`, they can press Enter instead to reuse the password of that destination.
+        """
         if not terminal.has_terminal():
             raise HostError(
                 "sudo wants a password, and there is no terminal; log in as root, or allow sudo without one"
             )
         destination = host.login.destination
         subject = ", ".join(sharers) or destination
-        hint = f" (press Enter if it is the same as on {offered})" if offered else ""
+        hint = f" (press Enter if it is the same as on {suggested_partner})" if suggested_partner else ""
         typed = terminal.read_password(f"sudo password on {subject}{hint}: ")
 
-        is_reused = bool(offered) and not typed
-        password = self._accepted[offered] if is_reused else typed
+        is_reused = bool(suggested_partner) and not typed
+        password = self._accepted[suggested_partner] if is_reused else typed
         if not self._try(host, password):
             raise WrongPassword("sudo did not accept the password")
 
         if is_reused:
-            self._share(destination, offered)
+            self._join_group(destination, suggested_partner)
         else:
-            self._previous = destination
+            self._last_typed_for = destination
 
     def _find_accepted(self, destinations: Sequence[str]) -> str | None:
         """Return the password that has worked for the first of these destinations that has one."""
@@ -83,13 +88,13 @@ class Passwords:
     def stop_sharing(self, destination: str) -> None:
         """Take a destination out of its group, so that it only gets a password that is typed for it."""
         if self._find_sharers(destination):
-            self._share(destination, None)
+            self._leave_group(destination)
 
     def follow(self, old: str, new: str) -> None:
         """Give a host's `new` destination the place that its `old` one has in a group, if any."""
         if self._find_sharers(old):
-            self._share(new, old)
-            self._share(old, None)
+            self._join_group(new, old)
+            self._leave_group(old)
 
     def _try(self, host: Host, password: str) -> bool:
         """Give the host a password, and return whether its sudo accepts it. Raises HostError for other failures."""
@@ -116,15 +121,24 @@ class Passwords:
     def _read_groups(self) -> list[list[str]]:
         return [line.split() for line in read_text(self.path).splitlines()]
 
-    def _share(self, destination: str, partner: str | None) -> None:
-        """Record that `destination` has the password of `partner` or, if that is None, of no other destination."""
+    def _join_group(self, destination: str, partner: str) -> None:
+        """Record that `destination` has the same password as `partner`."""
+        groups = self._read_groups_without(destination)
+        partners = _pop_group(groups, partner)
+        groups.append([*partners, destination])
+        self._write_groups(groups)
+
+    def _leave_group(self, destination: str) -> None:
+        """Record that `destination` shares its password with no other."""
+        self._write_groups(self._read_groups_without(destination))
+
+    def _read_groups_without(self, destination: str) -> list[list[str]]:
         groups = []
         for group in self._read_groups():
             groups.append([member for member in group if member != destination])
-        if partner is not None:
-            partners = _pop_group(groups, partner)
-            groups.append([*partners, destination])
+        return groups
 
+    def _write_groups(self, groups: Sequence[Sequence[str]]) -> None:
         lines = [" ".join(group) + "\n" for group in groups if len(group) > 1]
         os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
         write_file(self.path, "".join(lines).encode())

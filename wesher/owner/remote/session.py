@@ -190,22 +190,23 @@ class Session:
         long one, RATE_LIMIT_S, lets no further host connect.
         """
         probes = self._probe(names)
-        futile_pause_s = 0.0  # the length of the last pause if no host connected after it, or else 0
-        while futile_pause_s < RATE_LIMIT_S:
+        was_pause_futile = False
+        while True:
             any_works = _has_any_connected(probes.values())
             limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
             if not limited or (any_will_do and any_works):
-                break
+                return probes
 
             is_refused = any(REFUSED.search(probes[name].errors) for name in limited)
-            needs_long_pause = is_refused or futile_pause_s > 0
+            needs_long_pause = is_refused or was_pause_futile
             pause_s = RATE_LIMIT_S if needs_long_pause else _BUSY_PAUSE_S
             self._wait_out_limit(limited, pause_s)
 
             new_probes = self._probe(limited)
             probes |= new_probes
-            futile_pause_s = 0 if _has_any_connected(new_probes.values()) else pause_s
-        return probes
+            was_pause_futile = not _has_any_connected(new_probes.values())
+            if was_pause_futile and needs_long_pause:
+                return probes
 
     def _wait_out_limit(self, names: Sequence[str], pause_s: float) -> None:
         """Pause on behalf of these hosts, and then let every connection try again despite its last failure."""
@@ -217,14 +218,14 @@ class Session:
     def _probe(self, names: Sequence[str]) -> dict[str, process.Outcome]:
         """Try to log in to each host, and return the outcomes of `Host.probe`.
 
-        Several logins can't share the terminal, so those that need it take turns. Those whose prompts the user has
-        allowed go first. The others are tried in parallel, and get the terminal afterwards if that may help.
+        Only one login at a time can have the terminal. Hosts whose prompts the user has allowed get it first. The other
+        hosts are tried in parallel without it, and each one that fails is tried again with it if that may help.
         """
         has_terminal = terminal.has_terminal()
         probes = {}
         for name in names:
             host = self.hosts[name]
-            if has_terminal and host.connection.allows_prompts and host.route:
+            if has_terminal and host.connection.allows_prompts and host.uses_ssh:
                 probes[name] = _probe_on_terminal(host)
 
         remaining = [name for name in names if name not in probes]

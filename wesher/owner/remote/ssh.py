@@ -169,10 +169,10 @@ class Host:
         """
         script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
         try:
-            if may_ask:
-                failed = self.connection.open(may_ask=True)
-                if failed:
-                    return failed
+            if may_ask:  # `run_as_user` would log in by itself, but never with the terminal
+                failure = self.connection.open(may_ask=True)
+                if failure is not None:
+                    return failure
             began = time.monotonic()
             done = self.run_as_user(["sh", "-c", f"echo $SSH_CONNECTION; {script}"], b"", LOGIN_TIMEOUT_S)
         except (Unresponsive, Unreachable) as error:
@@ -180,7 +180,8 @@ class Host:
 
         self.delay_s = time.monotonic() - began
         if not self.login.is_local:
-            self.reported_path = parse_path(done.output.decode("latin-1"))
+            ssh_connection = done.output.decode("latin-1")  # the addresses and ports that the host sees
+            self.reported_path = parse_path(ssh_connection)
         return done
 
     def observe_path(self) -> LoginPath | None:
@@ -219,6 +220,11 @@ class Host:
     @property
     def needs_terminal(self) -> bool:
         return any(hop.has_asked for hop in self.route)
+
+    @property
+    def uses_ssh(self) -> bool:
+        """Whether the host is another computer, for which ssh's configuration is usable."""
+        return bool(self.route)
 
     @property
     def route(self) -> Sequence[Connection]:

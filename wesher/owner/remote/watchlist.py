@@ -107,8 +107,11 @@ class Watchlist:
         return bool(host.route and self._find_at(host.connection.target))
 
     def find_objection(self, host: Host) -> Objection | None:
-        """Return the gravest objection to a login. There is none to this computer, which has the owner's key anyway."""
-        if not self.suspects or not host.route:
+        """Return the gravest reason not to log in to a host, if any.
+
+        There is never a reason to avoid this computer, which has the owner's key anyway.
+        """
+        if not self.suspects or not host.uses_ssh:
             return None
 
         if suspect := self._find_sharing_host(host):
@@ -123,7 +126,8 @@ class Watchlist:
 
         if suspect := self._find_at(host.connection.target):
             return Objection(f"its login may lead to the host of {suspect.name}", can_be_overruled=True)
-        for hop in host.route[1:]:
+        jump_hosts = host.route[1:]
+        for hop in jump_hosts:
             if suspect := self._find_at(hop.target):
                 reason = f"its login may pass through the host of {suspect.name} (jump host {hop.target.destination})"
                 return Objection(reason, can_be_overruled=True)
@@ -171,16 +175,19 @@ class Watchlist:
         if not self.suspects or not hop.is_opaque:
             return None
 
-        targets = [hop.target]
-        for target in targets:  # a breadth-first search, which appends to this list
+        seen = {hop.target}
+        unsearched = [hop.target]
+        while unsearched:
+            target = unsearched.pop(0)
             proxy_targets = list(_list_proxy_targets(target, self._read_configuration(target)))
-            self._locate_all(proxy_targets)
+            self._locate_all(proxy_targets)  # in parallel, so that `_find_at` needn't wait for each lookup
             for proxy_target in proxy_targets:
-                if proxy_target in targets or len(targets) > _MAX_PROXY_TARGETS:
+                if proxy_target in seen or len(seen) > _MAX_PROXY_TARGETS:
                     continue
                 if suspect := self._find_at(proxy_target):
                     return suspect
-                targets.append(proxy_target)
+                seen.add(proxy_target)
+                unsearched.append(proxy_target)
         return None
 
     def _locate_all(self, targets: Iterable[Target]) -> None:
