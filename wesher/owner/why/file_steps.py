@@ -90,27 +90,34 @@ def explain_missing_route(file: MeshFile, name: Name, address: Address, advertis
 
 
 def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts | None) -> Step:
-    """Return whether the access rules of the node `name` allow the connection. Without its `facts`, only the file can
-    say."""
-    missing_rule = _find_missing_rule(file, question, name)
+    """Return whether the access rules of the node `name` allow the connection.
+
+    The rules in force decide. If the node hasn't reported them in its `facts`, we can only check the file's rules.
+    """
+    fault_in_file = _find_missing_rule(file, question, name)
     if facts is None or facts.running is None:
-        if missing_rule:
-            return broken(missing_rule)
+        if fault_in_file:
+            return broken(fault_in_file)
         return unknown(f"the mesh file allows it, but only {name} knows which rules are in force")
 
     rules = parse_rules(facts.running.allow)
     if not allows_all(rules, question.source.raw, question.rule):
-        difference = f"the rules of {name} do not open {question.target} to {question.source}"
-    elif question.guest is not None and not _is_recognized(question.source, question.guest, facts):
-        difference = f"{name} does not know {question.source} at {question.guest.address}"
-    elif rules:
-        return good(f"the rules of {name} open {question.target} to {question.source}")
-    else:
-        return good(f"{name} has no access rules, so every port is open")
+        reason = f"the rules of {name} do not open {question.target} to {question.source}"
+        return _explain_denial(reason, fault_in_file)
+    if question.guest is not None and not _is_recognized(question.source, question.guest, facts):
+        reason = f"{name} does not know {question.source} at {question.guest.address}"
+        return _explain_denial(reason, fault_in_file)
 
-    if missing_rule:  # applying the file wouldn't help
-        return broken(missing_rule)
-    return _not_applied(difference)
+    if rules:
+        return good(f"the rules of {name} open {question.target} to {question.source}")
+    return good(f"{name} has no access rules, so every port is open")
+
+
+def _explain_denial(reason: str, fault_in_file: Diagnosis | None) -> Step:
+    """Return the broken step for a node that denies the connection. Blame the file if that denies it too."""
+    if fault_in_file:  # applying the file wouldn't help
+        return broken(fault_in_file)
+    return _not_applied(reason)
 
 
 def _is_recognized(name: Name, entry: GuestEntry, facts: Facts) -> bool:

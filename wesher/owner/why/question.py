@@ -184,12 +184,14 @@ def _find_destination(
     for node in nodes.values():
         if node.address == destination:
             return node
-    if find_advertised_subnet(nodes.values(), destination) is None:
-        if inventory.net is not None and destination in inventory.net:
-            raise CommandError(f"no node is known at {destination}; `wesher-owner status` lists their addresses")
-        if not is_private(destination):
-            raise CommandError(f"{destination} is outside the mesh; name a node, or an address in a subnet")
-    return destination
+    if find_advertised_subnet(nodes.values(), destination) is not None:
+        return destination
+
+    if inventory.net is not None and destination in inventory.net:
+        raise CommandError(f"no node is known at {destination}; `wesher-owner status` lists their addresses")
+    if not is_private(destination):
+        raise CommandError(f"{destination} is outside the mesh; name a node, or an address in a subnet")
+    return destination  # it may be in a subnet that no node advertises yet
 
 
 def _suggest(word: str, names: Iterable[str]) -> str:

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from privhelper.addressing import Address
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.diagnosis import (
@@ -44,6 +45,7 @@ from wesher.owner.why.question import Question, find_advertised_subnet, list_nod
 
 _MAX_REPORTED_STEPS: Final = 16
 _MAX_TEXT_CHARS: Final = 1000
+_NO_CONNECTION: Final = 0  # in place of a port: test the path, but try no connection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,31 +188,44 @@ class Walk:
             return
 
         if admission.state is StepState.GOOD:
-            request = ExamineDevice(name=question.source, destination=question.subnet_host)
-            yield from self.witnesses.ask(hub, "device", request).findings
-            serving = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
-            yield _summarize(serving, "serving", f"{hub} forwards the guests' network")
+            yield from self._examine_way_to_hub(guest)
 
-        leg = self._cross_mesh(port=0)  # try no connection, because the hub's rights aren't the guest's
+        leg = self._cross_mesh(_NO_CONNECTION)  # an attempt by the hub would test its own rights, and not the guest's
         yield from leg.findings
         if leg.end is not None:
             yield from self._walk_far_end(leg.end)
 
-    def _cross_mesh(self, port: int) -> Leg:
-        """Have the first node on the path, which must be running, test its tunnel or its route to the destination.
-
-        Unless `port` is 0, it also tries to connect.
-        """
+    def _examine_way_to_hub(self, guest: GuestEntry) -> Iterator[Finding]:
+        """Have the hub test whether the guest's packets reach it, and whether it forwards the guests' network."""
         question = self.question
-        near = question.entrance.name
-        if isinstance(question.destination, Member):
-            far = question.destination.name
-            if far == near:
-                return Leg([], far)
-            leg = self.witnesses.ask(near, "tunnel", ExamineTunnel(name=far, port=port))
-            return Leg(leg.findings, far)
+        hub = question.entrance.name
+        request = ExamineDevice(name=question.source, destination=question.subnet_host)
+        yield from self.witnesses.ask(hub, "device", request).findings
 
-        address = question.destination
+        route_to_guest = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
+        yield _summarize(route_to_guest, "serving", f"{hub} forwards the guests' network")
+
+    def _cross_mesh(self, port: int) -> Leg:
+        """Have the first node on the path, which must be running, test its way to the destination.
+
+        It also tries to connect to `port`, unless that is `_NO_CONNECTION`.
+        """
+        destination = self.question.destination
+        if isinstance(destination, Member):
+            return self._examine_tunnel(destination.name, port)
+        return self._examine_route(destination, port)
+
+    def _examine_tunnel(self, far: Name, port: int) -> Leg:
+        """Have the first node on the path test its tunnel to the node `far`."""
+        near = self.question.entrance.name
+        if far == near:  # a guest connects to its own hub, which takes no tunnel between nodes
+            return Leg([], end=far)
+        leg = self.witnesses.ask(near, "tunnel", ExamineTunnel(name=far, port=port))
+        return Leg(leg.findings, end=far)
+
+    def _examine_route(self, address: Address, port: int) -> Leg:
+        """Have the first node on the path test its route to an address in a subnet, or explain why it has none."""
+        near = self.question.entrance.name
         running = self.witnesses.get_running(near)
         if running is not None and file_steps.find_routed_subnet(running, address) is None:
             advertised = find_advertised_subnet(self.witnesses.list_nodes().values(), address)
@@ -233,7 +248,7 @@ class Walk:
     def _walk_far_end(self, far: Name, *, tests_tunnel: bool = False) -> Iterator[Finding]:
         """Yield the steps at the node `far`, which is the destination, or the gateway of its subnet.
 
-        If it `tests_tunnel`, that node tests the tunnel in place of the source.
+        With `tests_tunnel`, that node also tests the tunnel, because the source can't be asked to.
         """
         question = self.question
         witnesses = self.witnesses
@@ -248,12 +263,19 @@ class Walk:
         yield Finding.of(far, "rules", rules)
         if question.guest is not None:
             yield from self._examine_forwarding(question.guest, far)
-        if not is_running:
-            return
+        if is_running:
+            yield from self._examine_running_far_end(far, is_allowed=rules.state is StepState.GOOD)
 
-        is_past_entrance = far != question.entrance.name
-        if question.guest is not None and is_past_entrance and rules.state is StepState.GOOD:
-            yield self._examine_return_path(question.guest, far)
+    def _examine_running_far_end(self, far: Name, *, is_allowed: bool) -> Iterator[Finding]:
+        """Yield the last steps, which the node `far` has to test itself.
+
+        `is_allowed` says whether its access rules allow the connection. If they don't, it has no replies to route.
+        """
+        guest = self.question.guest
+        if guest is not None and is_allowed:
+            hub = self.question.entrance.name
+            if far != hub:
+                yield self._examine_return_path(guest, far)
         yield from self._examine_firewall(far)
         yield from self._examine_service(far)
 
