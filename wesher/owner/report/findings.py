@@ -195,7 +195,9 @@ def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterat
         yield Finding(Level.WARNING, text, [node])
     yield from _judge_settings(node, report, deviations)
 
-    if running.unsigned not in ("", "all"):  # "all" is among the deviations
+    # `unsigned` lists the peers that need no certificate. Its special value "all" was reported above, as a deviation.
+    has_named_exemptions = running.unsigned not in ("", "all")
+    if has_named_exemptions:
         names = [show_name(name) for name in running.unsigned.split(",")]
         yield Finding(Level.NOTE, f"anyone with the cluster key can connect as {abbreviate_list(names)}", [node])
 

@@ -186,11 +186,12 @@ def _group_into_cards(nodes: Sequence[Device]) -> list[list[Device]]:
     largest_families = dict(family_sizes.most_common(_MAX_FAMILIES))
 
     def choose_card(node: Device) -> Hashable:
+        """Return a key that is equal for the nodes that share a card."""
         if len(nodes) <= _MAX_UNFOLDED or node in singled_out:
             return node
         if node.family in largest_families:
             return node.is_hidden, node.family
-        return node.is_hidden, None
+        return node.is_hidden  # all remaining nodes, divided only by whether they are behind NAT
 
     return list(group_by(nodes, choose_card).values())
 

@@ -122,7 +122,8 @@ class Matrix:
     def _fold(self, nodes_by_table: Mapping[_Table, list[Device]]) -> _Folded:
         """Merge the nodes' tables into one matrix, and omit each table that would take it over its limits.
 
-        A table holds the rows of one node. Adding it splits any column whose devices have different rights there.
+        A table is the rows of one node, and nodes with equal rows share a table. The devices in a column must have the
+        same rights in every row, so adding a table may split columns.
         """
         nodes_by_row: dict[_Row, list[Device]] = {}
         omitted: list[Device] = []
@@ -131,8 +132,9 @@ class Matrix:
 
         for table, nodes in sorted(nodes_by_table.items(), key=self._rank):
             finer_columns = _split(columns, table)
-            max_rows = min(_MAX_DESTINATIONS, MAX_ROWS - len(nodes_by_row))
-            if len(finer_columns) > MAX_COLUMNS or len(table) > max_rows:
+            has_too_many_columns = len(finer_columns) > MAX_COLUMNS
+            has_too_many_rows = len(table) > _MAX_DESTINATIONS or len(nodes_by_row) + len(table) > MAX_ROWS
+            if has_too_many_columns or has_too_many_rows:
                 omitted += nodes
                 continue
             columns = finer_columns
@@ -224,14 +226,19 @@ def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
 
     for finding in survey.members.findings:
         node = mesh.nodes[finding.member.name.raw]
-        differing_settings = set(finding.drift) - {"owner"}  # owners aren't rules
-        has_rules_of_file = not finding.silence and not differing_settings
-        if has_rules_of_file:
+        has_reported = not finding.silence
+        differing_settings = set(finding.drift) - {"owner"}  # a difference in owners doesn't affect the rules
+        if has_reported and not differing_settings:
             yield node, survey.file.select(node.name)
-        elif finding.verdict is Verdict.WIDE_OPEN:  # assume that it knows all the file's guests
-            guests = ",".join(map(str, mesh.inventory.guest_addresses))
-            nets = ",".join(str(served.net) for served in mesh.inventory.guest_nets.values())
-            yield node, {GUESTS: guests, ACCEPT_ROUTES: nets}
+        elif finding.verdict is Verdict.WIDE_OPEN:
+            yield node, _assume_wide_open_settings(mesh)
+
+
+def _assume_wide_open_settings(mesh: Mesh) -> dict[str, str]:
+    """Return the settings of a node that has no access rules, assuming that it knows all the file's guests."""
+    guests = ",".join(map(str, mesh.inventory.guest_addresses))
+    nets = ",".join(str(served.net) for served in mesh.inventory.guest_nets.values())
+    return {GUESTS: guests, ACCEPT_ROUTES: nets}
 
 
 def _select_rules(rules: Iterable[AccessRule], destination: Network) -> _Rules:
@@ -298,13 +305,13 @@ def _index_by_device(groups: Iterable[Group]) -> dict[Device, Group]:
 def _group_by_ports(
     cells: Iterable[tuple[Ports | None, Group]], without: Device | None
 ) -> list[tuple[Ports | None, list[Group]]]:
-    """Return the groups for each set of open ports, `without` one device, and without those for which none is open.
+    """Return each set of open ports, with the rows or columns that have it.
 
-    They are sorted by their ports, and those whose ports are unknown come last.
+    The sets are sorted, and None, which means that the ports are unknown, comes last. The device `without` is left out.
     """
     groups_by_ports: dict[Ports | None, list[Group]] = {}
     for ports, group in cells:
-        if ports == ():
+        if ports == ():  # nothing is open
             continue
         remainder = group.drop(without)
         if remainder.devices:
