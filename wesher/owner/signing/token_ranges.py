@@ -79,9 +79,8 @@ def _choose_free_range(
         else:
             ranges_to_avoid.append(token.addresses)
 
-    # A prefix gets its last range back, so that its nodes keep their addresses when they join again.
     candidates = list(_list_candidates(net, prefix))
-    if former_ranges:
+    if former_ranges:  # the prefix's last range is its first choice
         candidates.insert(0, former_ranges[-1])
     free_ranges = [candidate for candidate in candidates if _is_free(net, candidate, other_tokens)]
     if not free_ranges:
@@ -90,8 +89,10 @@ def _choose_free_range(
             "need, or pass a smaller --range that `wesher-owner invite --list` shows to be free"
         )
 
-    if free_ranges[0] in former_ranges:
-        return free_ranges[0]
+    # A prefix gets its own range back even if it is in use, so that its nodes keep their addresses when they rejoin.
+    first_choice = free_ranges[0]
+    if first_choice in former_ranges:
+        return first_choice
     return _choose_least_used(free_ranges, ranges_to_avoid, used)
 
 
