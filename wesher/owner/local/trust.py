@@ -140,6 +140,8 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]
     """
     if found.net != trusted.net:
         yield Difference("overlay net", str(trusted.net or "-"), str(found.net or "-"))
+
+    # An owner counts as removed only if their key is gone, but as new if anything in their entry has changed.
     for owner in trusted.owners:
         if owner.key not in found.owner_keys:
             yield Difference("owner", str(owner), "-")
