@@ -716,9 +716,12 @@ class _Ending(NamedTuple):
 
 def _run_cli(arguments: Sequence[str]) -> _Ending:
     """Run a command, and return how it has ended. Only an unexpected exception propagates."""
+    # From version 8.2, click raises this error for a command without arguments, and leaves it to us to print the help.
+    # For click 8.1, which prints the help itself, the empty tuple catches nothing.
+    no_arguments_error = getattr(click.exceptions, "NoArgsIsHelpError", ())
     try:
         status = cli.main(arguments, prog_name="wesher-owner", standalone_mode=False)
-    except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
+    except no_arguments_error as error:
         click.echo(error.format_message(), err=True)
         return _Ending(2)
     except SystemExit as error:

@@ -172,7 +172,7 @@ def _make_console(stream: TextIO) -> Console:
         height = None
     else:
         width = _LOG_WIDTH_CHARS
-        height = 1
+        height = 1  # any value will do; with both dimensions given, rich doesn't look for a terminal's size
 
     return Console(
         file=stream,
@@ -311,20 +311,18 @@ def confirm(
 ) -> None:
     """Show `parts`, and have the user agree to `question`.
 
-    They aren't asked if their consent `is_given`, which means that they have passed `option`. That doesn't count if
-    there are `warnings`, which nobody can have agreed to in advance. Raises CommandError with the text `no` if they
-    refuse, and with a fix if there is no terminal to ask on.
+    If consent `is_given` already, by passing `option`, the user isn't asked. They are always asked if there are
+    `warnings`, which nobody can have agreed to in advance. Raises CommandError with the text `no` if they refuse, and
+    with a fix if there is no terminal to ask on.
     """
-    if warnings:
-        parts += tuple(f"WARNING: {text}" for text in warnings)
-        is_given = False
-        option = ""
+    parts += tuple(f"WARNING: {text}" for text in warnings)
 
-    if is_given:
+    if is_given and not warnings:
         say(*parts)
     elif not has_terminal():
         say(*parts)
-        fix = f"if you agree, pass {option}" if option else "run this command on one"
+        would_option_help = bool(option) and not warnings
+        fix = f"if you agree, pass {option}" if would_option_help else "run this command on one"
         raise CommandError(f'there is no terminal to ask "{question}"; {fix}')
     elif not ask(question, *parts):
         raise CommandError(no)
