@@ -200,6 +200,13 @@ def test_a_carrier_leads_to_the_peers_best_address(is_new_agent: bool) -> None:
     assert node.paths.list_carried() == {PEER.public_key: PUBLIC}
 
 
+def test_a_carried_tunnel_starts_over_at_the_peers_best_address() -> None:
+    node = make_carried_node(LISTENING._replace(tcp_addresses=[PUBLIC, OTHER]))
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    assert node.paths.list_carried() == {PEER.public_key: PUBLIC}
+
+
 def test_a_new_agent_leaves_a_carrier_that_the_peer_no_longer_offers() -> None:
     node = make_carried_node()
     node.reach["peer"] = LISTENING._replace(tcp_addresses=[])

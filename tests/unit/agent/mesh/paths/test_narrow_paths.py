@@ -181,3 +181,12 @@ def test_a_relay_that_has_left_its_narrow_path_for_another_relay_carries_no_tunn
     node.paths.start_over(PEER.public_key)
     node.choose()
     assert (node.chosen[R1.name], node.path) == (VIA_R2, VIA_R2)
+
+
+def test_a_tunnel_stays_where_the_peer_has_moved_it_to_avoid_a_narrow_path() -> None:
+    node = make_working_node(key=HIGHER)
+    find_narrow(node, "peer")
+    node.roam(R2.overlay_addr)
+    node.run(0.5)
+    assert node.path == VIA_R2
+    assert node.paths.check_at == inf

@@ -34,7 +34,12 @@ from tests.unit.agent.mesh.paths.path_model import (
 from wesher.agent.mesh.paths.order import MAX_RELAYS_TRIED, Path, Reach, RelayPeer, Relays
 from wesher.agent.mesh.paths.selection import HIGHER_KEY_PATH_DELAY_S, OPENING_DELAY_S, Paths
 from wesher.agent.mesh.paths.tunnel_rules import FIRST_RETRY_DELAY_S
-from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
+from wesher.agent.mesh.paths.tunnel_silence import (
+    BRIEF_PATIENCE_S,
+    KEEPALIVE_PATIENCE_S,
+    MIN_TEST_INTERVAL_S,
+    PATIENCE_S,
+)
 
 ADVERTISING = ANSWERING._replace(working=None)
 NEIGHBOUR = HIDDEN._replace(working=LOCAL)
@@ -77,6 +82,17 @@ def test_without_a_relay_a_hidden_peer_is_tried_at_its_local_address() -> None:
     node.relays, node.now = [], OPENING_DELAY_S
     node.choose()
     assert node.path == Path(LOCAL)
+
+
+def test_a_hidden_peer_with_several_local_addresses_is_tried_at_the_best() -> None:
+    reach = HIDDEN._replace(addresses=[LOCAL, ip_address("192.168.2.20")])
+    node = Node(reach, key=HIGHER, is_hidden=True)
+    assert node.path == Path(LOCAL)
+
+
+def test_a_public_peer_whose_advertised_address_is_unusable_is_tried_at_its_best_other_one() -> None:
+    node = Node(ADVERTISING._replace(addresses=[OTHER, LOCAL]))
+    assert node.path == Path(OTHER)
 
 
 def test_the_higher_key_keeps_waiting_for_the_peer_to_open_the_tunnel() -> None:
@@ -133,6 +149,26 @@ def test_a_rest_is_not_ended_by_changes_to_other_peers() -> None:
     node.choose()
     node.run(1)
     assert node.resets == []
+
+
+def test_a_tunnel_that_has_recovered_during_a_rest_does_not_sit_it_out_when_it_fails_again() -> None:
+    node = make_cut_off_node(30)
+    node.working.add(PUBLIC)
+    node.run(1)
+
+    node.working.remove(PUBLIC)
+    node.run(KEEPALIVE_PATIENCE_S + 1)
+    assert node.resets == [VIA_R1]
+
+
+def test_a_former_relay_is_no_longer_favoured_once_the_direct_path_has_worked() -> None:
+    node = make_relayed_node(ANSWERING)
+    time_next_reset(node)
+    node.run(1)
+
+    node.working.remove(PUBLIC)
+    time_next_reset(node)
+    assert node.resets == [Path(PUBLIC), VIA_R1]
 
 
 def test_a_silent_go_node_gets_a_new_handshake_at_its_own_address() -> None:
@@ -247,6 +283,25 @@ def test_the_return_of_a_member_brings_the_retry_forward_but_its_failure_does_no
     assert (0 if node.resets else time_next_reset(node), node.resets) == (delay_s, [Path(PUBLIC)])
 
 
+def test_the_delay_before_a_retry_starts_over_when_the_member_returns() -> None:
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)
+    node.run(130)  # long enough for the delay to double several times
+
+    node.hear(is_live=False)
+    node.hear(is_live=True)
+    assert node.path == Path(PUBLIC)
+    node.resets.clear()
+    node.run(FIRST_RETRY_DELAY_S)
+    assert node.resets == [VIA_R1, Path(PUBLIC)]
+
+
+def test_an_address_that_starts_to_answer_does_not_reset_the_silent_tunnel_of_a_failed_member() -> None:
+    node = make_cut_off_node(30, ADVERTISING._replace(is_live=False))
+    node.hear(working=PUBLIC)
+    assert node.resets == []
+
+
 def test_a_new_address_is_tried_although_the_peer_has_just_given_up_the_old_one() -> None:
     node = Node(ANSWERING)
     node.run(1)
@@ -356,6 +411,19 @@ def test_a_move_to_a_relay_right_after_the_test_packet_counts_as_during_the_test
     assert node.resets == [Path(PUBLIC)]
 
 
+def test_a_retry_that_has_succeeded_does_not_delay_the_one_after_a_move_during_a_test() -> None:
+    node = make_relayed_node(ANSWERING)
+    time_next_reset(node)
+    node.run(MIN_TEST_INTERVAL_S + 1)  # the retry has been tested too
+    assert node.path == Path(PUBLIC)
+    node.resets.clear()
+
+    start_test(node)
+    node.roam(R1.overlay_addr)
+    node.run(0.5)
+    assert node.resets == [Path(PUBLIC)]
+
+
 # --- the fate of relays
 
 
@@ -413,6 +481,16 @@ def test_forgetting_a_timestamp_resets_even_a_tunnel_with_a_learned_endpoint() -
     node.run(1)
     for key in (PEER.public_key, bytes(32)):
         node.paths.forget_timestamp(key)
+    node.choose()
+    assert node.resets == [Path(LEARNED)]
+
+
+def test_forgetting_a_timestamp_also_drops_an_endpoint_that_wireguard_has_only_just_learned() -> None:
+    node = Node(HIDDEN)
+    node.roam(R1.overlay_addr)
+    node.paths.observe(node.device.values(), node.now)
+
+    node.paths.forget_timestamp(PEER.public_key)
     node.choose()
     assert node.resets == [Path(LEARNED)]
 

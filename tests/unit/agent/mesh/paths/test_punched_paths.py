@@ -85,6 +85,15 @@ def test_without_a_relay_an_endpoint_that_never_answered_is_dropped() -> None:
     assert (node.resets, node.device["peer"].endpoint) == ([Path(LEARNED)], None)
 
 
+def test_a_dropped_endpoint_is_not_mistaken_for_one_that_the_peer_has_punched() -> None:
+    node = make_punched_node()
+    node.relays.clear()
+    node.end_punch(keeps_session=True)
+
+    node.hear(ip_versions={4, 6})  # any news, before the next reading
+    assert node.path == Path(LEARNED)
+
+
 def test_a_tunnel_follows_the_peer_from_a_punched_path_to_a_relay() -> None:
     """This end gives up at the same moment, which must not count against the next punch."""
     node = make_punched_node()

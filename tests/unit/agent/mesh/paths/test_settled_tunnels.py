@@ -121,6 +121,35 @@ def test_the_same_reading_of_a_working_tunnel_is_not_judged_again(monkeypatch: p
     assert paths.observe([status], 2.0) == (False, [])
 
 
+def test_a_tunnel_is_skipped_again_once_its_reply_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
+    paths = Paths(LOWER)
+    working = replace(UNUSED, endpoint=PEER.endpoint, rx_bytes=100)
+    for now in (0.0, 1.0):
+        paths.choose([PEER], {"peer": ANSWERING}, [], now, is_hidden=False)
+        paths.on_applied(now)
+        paths.observe([working], now)
+
+    waiting = replace(working, tx_bytes=100)
+    paths.observe([waiting], 2.0)
+    answered = replace(waiting, rx_bytes=200)
+    paths.observe([answered], 3.0)
+
+    monkeypatch.setattr(Tunnel, "observe", Mock(side_effect=AssertionError))
+    assert paths.observe([answered], 4.0) == (False, [])
+
+
+def test_a_reset_stays_pending_while_a_choice_without_its_tunnel_is_applied() -> None:
+    paths = Paths(LOWER)
+    paths.choose([PEER], {"peer": ANSWERING}, [], 0.0, is_hidden=False)
+    paths.on_applied(0.0)
+    assert paths.choose([], {}, [], 1.0, is_hidden=False) == []
+
+    paths.reset(PEER.public_key)
+    paths.on_applied(1.0)
+    chosen = paths.choose([], {}, [], 2.0, is_hidden=False)
+    assert [peer.is_reset for peer in chosen] == [True]
+
+
 @pytest.mark.parametrize(("reach", "chosen"), [(ANSWERING, [R1]), (HIDDEN, [PEER, R1])], ids=["public", "hidden"])
 def test_a_new_carrier_concerns_only_the_tunnels_that_need_it(reach: Reach, chosen: list[Peer]) -> None:
     paths = Paths(HIGHER)

@@ -18,9 +18,11 @@ from tests.unit.agent.mesh.paths.path_model import (
     VIA_R1,
     Node,
     make_relayed_node,
+    time_next_reset,
 )
 from wesher.agent.mesh.paths import selection, tunnel_rules
 from wesher.agent.mesh.paths.order import LEARNED_PATH, Path, Reach
+from wesher.agent.mesh.paths.tunnel_rules import FIRST_RETRY_DELAY_S
 from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S, REPEAT_DELAYS_S, Silence
 
 
@@ -173,3 +175,39 @@ def test_a_stale_tunnel_to_a_former_neighbour_moves_to_the_first_relay_that_appe
     node.relays = relays
     node.choose()
     assert node.path == VIA_R1
+
+
+def test_the_relay_that_a_tunnel_left_on_the_old_network_is_not_favoured_on_the_new_one() -> None:
+    node = make_relayed_node(ANSWERING)
+    node.working.remove(PUBLIC)
+    time_next_reset(node)
+    assert node.path == Path(PUBLIC)
+
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    time_next_reset(node)
+    assert node.path == VIA_R1
+
+
+def test_the_delay_before_a_retry_starts_over_on_a_new_network() -> None:
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)
+    node.run(130)  # long enough for the delay to double several times
+
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    time_next_reset(node)
+    assert node.path == VIA_R1
+    assert time_next_reset(node) == FIRST_RETRY_DELAY_S
+
+
+def test_a_rest_ends_on_a_new_network() -> None:
+    node = Node(ANSWERING)
+    node.working = {R1.endpoint, R2.endpoint}
+    node.run(30)  # long enough for all paths to fail
+    node.resets.clear()
+
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    node.run(PATIENCE_S)
+    assert node.resets == [Path(PUBLIC), VIA_R1]

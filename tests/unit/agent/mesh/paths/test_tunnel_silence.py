@@ -171,3 +171,31 @@ def test_a_slow_handshake_is_not_mistaken_for_a_crossed_one(delay_s: float, wait
 
 def test_a_tunnel_that_has_never_had_a_reply_has_always_been_quiet() -> None:
     assert Silence().quiet_since == -inf
+
+
+def test_a_restart_cancels_the_deadline_of_the_former_session() -> None:
+    silence = make_working()
+    silence.observe(RECEIVED, 100, 1, 1.0)
+    assert silence.check_at < inf
+
+    silence.restart(PATIENCE_S)
+    assert silence.check_at == inf
+
+
+def test_the_handshake_of_the_former_session_does_not_count_after_a_restart() -> None:
+    silence = make_working()
+    silence.restart(PATIENCE_S)
+    silence.start(1.0)
+    assert silence.is_awaiting_handshake
+
+
+def test_a_crossed_handshake_is_no_longer_stuck_after_a_reset() -> None:
+    silence = Silence()
+    silence.restart(PATIENCE_S)
+    silence.start(0.0)
+    silence.observe(148, 240, 0, 0.0)
+    silence.observe(148, 240, 0, CONFIRMATION_S)
+    assert silence.is_handshake_stuck
+
+    silence.on_reset()
+    assert not silence.is_handshake_stuck

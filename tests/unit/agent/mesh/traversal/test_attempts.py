@@ -199,3 +199,16 @@ def test_whatever_the_offers_say_both_ends_plan_the_same_brief_pause(lower: Offe
 
 def test_the_commands_know_every_reason() -> None:
     assert set(get_args(PathReason)) - {"reachable", "punched", "over_tcp"} == set(RelayReason)
+
+
+def test_an_end_that_is_told_to_wait_takes_over_the_lower_count_of_failures() -> None:
+    schedule = Schedule(is_lower_key=True)
+    schedule.complete(LOWER, 0.0)
+    schedule.on_failed(0.0)
+    schedule.on_failed(0.0)
+    own_offer = schedule.complete(LOWER, 0.0)
+    assert own_offer.failures == 2
+
+    peer_offer = replace(HIGHER, failures=1, wait_s=30)
+    assert schedule.plan(own_offer, peer_offer, 0.0) is None
+    assert schedule.complete(LOWER, 0.0).failures == 1

@@ -37,6 +37,17 @@ def test_gossip_is_subtracted_to_the_byte(payload_bytes: int, version: int, coun
         assert demand.observe(1000 * counted_bytes + extra_bytes, 1, 2.0) is is_busy
 
 
+def test_gossip_is_subtracted_from_one_reading_only() -> None:
+    demand = Demand()
+    demand.observe(0, 1, 0.0)
+    for _ in range(10):
+        demand.on_own_datagram(100, 4)
+    gossip_bytes = 10 * 160
+    assert not demand.observe(gossip_bytes, 1, 2.0)
+
+    assert demand.observe(gossip_bytes + 1000, 1, 4.0)
+
+
 def test_a_reading_that_includes_a_stream_or_a_handshake_does_not_count() -> None:
     demand = Demand()
     assert not demand.observe(5000, 1, 0.0)
