@@ -187,6 +187,7 @@ SETS: Final = {
             "Ownership._was_checked: * -> certificate.chain?0? in *": "what a token has signed is never in the set",
             "Ownership.is_admitted: * -> not self.is_displaced(*": "only a token's node is ever displaced",
             "Ownership._is_signed: self.has_owner and * -> is_signed(*": "without owners, no signature is valid",
+            "Ownership.merge: has_new_certificate or * -> bool(added)": "a new certificate is among the added ones",
             "Ownership._find_own_certificates: not unchecked or *": "this only saves checking signatures",
             "Ownership._collect_tokens: *_is_signed(signed) -> *": "`is_certified` checks the whole chain again",
             "read_advertised_certificate: * -> node is None or not node.is_signed or *": "signed metadata has one",

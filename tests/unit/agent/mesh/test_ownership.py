@@ -21,7 +21,7 @@ from wesher.common.admission.statements import (
     read_chain,
     read_statement,
 )
-from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wire.extensions import CertificateDigest, SignedStatement, StatementList
 from wesher.common.wire.knock import Knock
 
 SECOND, STRANGER, TOKEN = Owner(b"\2" * 32), Owner(b"\3" * 32), Owner(b"\4" * 32)
@@ -497,6 +497,14 @@ def test_what_matters_most_is_sent_and_saved_if_there_are_too_many_statements(mo
     assert node.list_for_knock(Knock(A.public_key)) == [*A.chain, newest]
     assert list_pushed(node, start().digest) == [newest, older]
     assert node.saved_statements == (*C.chain, oldest)
+
+
+def test_a_request_with_revocations_has_the_newest_if_there_are_too_many(monkeypatch):
+    monkeypatch.setattr(module, "MAX_SENT_STATEMENTS", 2)
+    oldest, older, newest = (OWNER.revoke(bytes([number]) * 32) for number in range(3))
+    node = start(oldest, older, newest)
+    messages = node.list_for_request(with_revocations=True)
+    assert messages == [CertificateDigest(node.digest), StatementList((newest, older))]
 
 
 @pytest.mark.parametrize(("token_names", "name"), [(None, "web-1"), (["web-1"], "web-1"), (["web-2"], "")])

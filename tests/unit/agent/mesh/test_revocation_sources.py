@@ -152,6 +152,20 @@ def test_an_address_is_given_up_after_three_visits_at_which_only_the_other_one_a
             break
 
 
+def test_an_answered_knock_makes_up_for_the_visits_that_a_former_address_has_missed():
+    former = make_source(1)
+    new = make_source(1, 99)
+    sources = RevocationSources([former, new])
+    for _ in range(MAX_MISSED_VISITS - 1):
+        sources.take_next()
+        sources.record_answer(new)
+
+    sources.record_knock(former)
+    sources.take_next()
+    sources.record_answer(new)
+    assert sources.sources == (former, new)
+
+
 def test_sixteen_sources_are_kept_and_two_are_visited_every_fifteen_seconds():
     sources = RevocationSources(map(make_source, range(20)))
     assert (len(sources.sources), len(sources.take_next()), VISIT_INTERVAL_S) == (16, 2, 15)
