@@ -107,7 +107,7 @@ SETS: Final = {
             "BroadcastQueue.queue: 1 -> 2": "only the order of the numbers counts",
             "_SharedLimit.__init__: 0.0 -> *": "the first call of `take` sets the time",
             "_SharedLimit.take: 3 -> *": "it is enough that a flood uses more, and a quiet member less",
-            "_SharedLimit.take: * >= *": "at the threshold, both are right",
+            "_SharedLimit.take: * > self._per_second / 3 -> * >= *": "at the threshold, both are right",
             "PacketRelay._admit_handshake: * <= *": "at the threshold, both are right",
             "RateLimit.__init__: 0.0 -> *": "each call of `count` follows one of `is_allowed`, which sets the time",
             "suspicion_timeout: 1.0 -> 2.0": "the logarithm of 2 is below the minimum of 1 too",

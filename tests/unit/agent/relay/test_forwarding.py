@@ -227,6 +227,18 @@ def test_a_flood_of_initiations_costs_a_large_relay_no_more_hashes_than_a_small_
     assert mesh.initiate(a, b)[1]
 
 
+def test_a_client_that_has_flooded_the_relay_is_still_held_back_in_the_next_second() -> None:
+    mesh = Fixture(250)
+    attacker, *_, target = mesh.members
+    mesh.now += 7 / 8
+    for _ in range(450):
+        mesh.initiate(attacker, target)
+
+    mesh.now += 1 / 8
+    accepted = sum(mesh.initiate(attacker, target)[1] for _ in range(450))
+    assert accepted * 250 == 200_000 / 8  # only the hashes that have been refilled since
+
+
 def test_a_pause_is_not_ended_by_one_with_another_member() -> None:
     mesh = Fixture()
     a, b, c, *_ = mesh.members

@@ -294,3 +294,15 @@ def test_a_neighbour_that_gossips_a_forgotten_member_is_recognized_at_either_add
         node.forget(name, START)
         node.receive_datagram(sealed(alive(name, 20, TODAY)), source, START)
     assert [to.ip for to, _ in take_messages(node, Suspect)] == [LOCAL] * 3
+
+
+@pytest.mark.parametrize("contact", [endpoint(2), Endpoint(LOCAL, PORT)], ids=["advertised", "local"])
+def test_a_neighbour_is_not_warned_about_a_connection_that_went_to_its_local_address(contact: Endpoint) -> None:
+    """That says nothing about the address at which the others reach it."""
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    node.join([contact], START)
+    assert [to for _, to in take_stream_actions(node)] == [Endpoint(LOCAL, PORT)]
+
+    node.handle_timer(START + LAN.stream_timeout)
+    assert take_messages(node, Suspect) == []

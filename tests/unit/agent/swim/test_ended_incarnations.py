@@ -206,6 +206,16 @@ def test_the_suspicion_goes_to_the_member_that_has_gossiped_the_announcement():
         assert take_messages(node, Suspect) == [(endpoint(number), Suspect(5, "b", "a"))]
 
 
+def test_the_suspicion_goes_to_a_live_member_if_the_one_that_has_gossiped_the_announcement_has_left():
+    node = make_node_with("c", "d")
+    node.forget("b", START)
+    node.receive_datagram(sealed(Dead(1, "d", "d")), endpoint(3), START)
+    discard_output(node)
+
+    node.receive_datagram(sealed(alive("b", 9, TODAY)), endpoint(3), START)
+    assert [to for to, _ in take_messages(node, Suspect)] == [endpoint(2)]
+
+
 def test_only_one_suspicion_is_sent_if_several_members_advertise_the_address_of_the_gossip():
     """Otherwise, invented members would turn one packet into many."""
     node = make_node_that_forgot_b("c")

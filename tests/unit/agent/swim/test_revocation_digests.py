@@ -147,6 +147,23 @@ def test_a_member_that_keeps_asking_for_the_revocations_gets_them_once(network):
     assert len(requests) == 2
 
 
+def test_a_member_cannot_ask_for_the_revocations_again_by_having_the_request_repeated(network):
+    alpha = network.start(A, OWNER.revoke(bytes(32)))
+    other_digests = make_ownership(THIEF, OWNER.revoke(b"x" * 32)).revocation_digests
+    demand = encode(PushPull(False, (), encode_extensions([other_digests])))
+    requests = []
+
+    def answer(request: bytes) -> bytes | None:
+        requests.append(request)
+        nonce = Envelope.from_bytes(request).nonce
+        answers = [THIEF.seal(demand, A, nonce), bytes(DoorAnswer(B.chain)), B.seal(demand, A, nonce), None]
+        return answers[len(requests) - 1]
+
+    network.outsider = answer
+    push_pull(network, alpha, Correspondent(OUTSIDE, THIEF.gossip.public_key))
+    assert len(requests) == 3
+
+
 def test_a_revoked_node_that_has_the_other_revocations_hears_of_its_own(network):
     older, own = OWNER.revoke(bytes(32)), OWNER.revoke(B.public_key)
     alpha = network.start(A, older, own)

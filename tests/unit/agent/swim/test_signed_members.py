@@ -17,7 +17,7 @@ from wesher.agent.swim.io import ALL_ON_LINK, CloseStream, StreamAccepted, Strea
 from wesher.agent.swim.streams.table import BASE_STREAM_BYTES, STREAM_BYTES_PER_MEMBER, StreamPurpose, StreamTable
 from wesher.common.wire.codec import encode
 from wesher.common.wire.envelope import Envelope
-from wesher.common.wire.extensions import ForgetMessage, encode_extensions
+from wesher.common.wire.extensions import CertificateDigest, ForgetMessage, encode_extensions
 from wesher.common.wire.knock import DoorAnswer, encode_knock
 from wesher.common.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_USER_STATE_BYTES
 from wesher.common.wire.messages import (
@@ -87,6 +87,19 @@ def test_a_node_sends_a_few_of_the_approvals_that_an_answer_lacks(network, misse
     assert sum(map(alpha.ownership.has_statement, approvals)) == min(missed, MAX_PUSHED_APPROVALS)
 
 
+def test_no_approvals_are_sent_if_an_answer_does_not_name_its_sender(network):
+    alpha = network.start(A, *C.chain)
+    network.introduce(alpha, B)
+    other_digest = CertificateDigest(bytes(len(alpha.ownership.digest)))
+    answer = encode(PushPull(True, (), encode_extensions([other_digest])))
+    network.outsider = lambda request: B.seal(answer, A, Envelope.from_bytes(request).nonce)
+    network.sent.clear()
+
+    network.join(alpha, B.at)
+    assert [event.failure for event in list_finished(alpha)] == [""]
+    assert [sent for sent in network.sent if sent.is_datagram] == []
+
+
 def test_a_stream_has_room_for_the_statements_besides_the_members():
     table = StreamTable(SwimConfig.lan(), RING, MAX_USER_STATE_BYTES)
     longest = BASE_STREAM_BYTES + STREAM_BYTES_PER_MEMBER * SwimConfig.lan().max_members + MAX_USER_STATE_BYTES
@@ -116,6 +129,31 @@ def test_a_member_that_turns_this_node_away_is_not_asked_again_and_has_the_same_
     network.join(alpha, B.at)
     (event,) = list_finished(alpha)
     assert (count_requests(network, alpha), event.failure, event.is_unreadable) == (1, TurnedAway.NOT_ACCEPTED, False)
+
+
+def test_a_sealed_request_is_not_repeated_for_a_door_without_a_certificate(network, alpha):
+    network.outsider = lambda _: bytes(DoorAnswer(()))
+    network.join(alpha, B.at)
+    assert count_requests(network, alpha) == 1
+    assert [event.failure for event in list_finished(alpha)] == [TurnedAway.NOT_APPROVED]
+
+
+def test_a_join_fails_if_too_many_streams_are_open_to_repeat_it(network, alpha, monkeypatch):
+    monkeypatch.setattr("wesher.agent.swim.streams.table.MAX_STREAMS", 1)
+    network.outsider = lambda _: bytes(DoorAnswer(C.chain))
+    network.join(alpha, OUTSIDE)
+    assert count_requests(network, alpha) == 1
+    assert [event.failure for event in list_finished(alpha)] == [TurnedAway.NOT_ACCEPTED]
+
+
+def test_a_join_that_is_repeated_on_a_detour_is_reported_for_its_contact(network, alpha, monkeypatch):
+    monkeypatch.setattr(AddressBook, "locate", lambda *_: C.at)
+    network.start(C)
+    network.join(alpha, B.at)
+    (event,) = list_finished(alpha)
+    assert event.failure == ""
+    assert event.dialled == C.at
+    assert event.endpoint == B.at
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from tests.unit.agent.swim.single_node import (
     entry,
     find_member,
     make_node_with,
+    pass_time,
     sealed,
     stream,
     take_broadcasts,
@@ -188,6 +189,13 @@ def test_only_the_live_member_at_the_dialled_address_is_warned(to):
     node.join([to], START)
     node.handle_timer(START + LAN.stream_timeout)
     assert take_messages(node, Suspect) == []
+
+
+def test_a_regular_push_pull_is_reported_as_failed_if_too_many_streams_are_open():
+    node = make_node_with("b", config=replace(LAN, probe_interval=1e6, stream_timeout=1e6))
+    node.join([endpoint(9)] * MAX_STREAMS, START)
+    events = pass_time(node, START + 2 * LAN.push_pull_interval)
+    assert PushPullFinished(endpoint(2), join=False, failure="too many streams") in events
 
 
 def test_a_member_whose_host_refuses_a_stream_is_not_warned():
