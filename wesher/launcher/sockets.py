@@ -105,8 +105,9 @@ def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> 
     if not passed:
         return []
 
-    # A hostile agent may have stored its connection to the helper, under any name. So the manager must drop everything
-    # in its store, and we close every file descriptor that doesn't have our name.
+    # The last run's agent could put any file descriptor into the store, under any name. A hostile one may have stored
+    # its connection to the helper, to keep that connection open. So we have the manager drop everything in the store,
+    # and close our own copy of each file descriptor that isn't called `_FD_NAME`.
     stored_names = {name for name, _ in passed}
     for name in stored_names:
         manager.send(f"FDSTOREREMOVE=1\nFDNAME={name}")

@@ -80,7 +80,7 @@ def block_known_addresses() -> None:
     # If the interface has been renamed in the settings, the addresses may still be recorded under its former name.
     recorded_interface = find_former_interface(key_dir, interface) or interface
     pinned = replace(
-        build_pinned("", defaults),
+        build_pinned(node_name="", options=defaults),
         overlay_net=net,
         interface=recorded_interface,
         accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),

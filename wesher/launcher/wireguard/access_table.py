@@ -99,7 +99,8 @@ def open_access_table(
     """
     manager = ServiceManager(os.environ)
     table = name_table(pinned.interface)
-    # Our table's name ends in a space, which nft drops when it saves a ruleset. Loading that creates an outdated copy.
+    # Our table's name ends in a space, which nft drops when an operator saves the ruleset. If they load that ruleset
+    # later, the kernel gets a second table, with our old rules and a name without the space.
     outdated_copy = table.rstrip()
     nft.delete_if_present(outdated_copy)
 
@@ -278,9 +279,12 @@ def _list_incoming_rules(
 ) -> Iterator[bytes]:
     """Yield the rules for packets from a tunnel, as in the first table at the top of this module."""
     overlay = pinned.overlay_net
-    yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()
-    # Label the flows that start in a tunnel, so that `_match_reply` never matches them. A compromised agent can swap
-    # addresses with a peer, and that peer could then send the replies to its own flows.
+    yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()  # other chains filter these packets
+
+    # Label the flows that start in a tunnel, so that `_match_reply` never matches them. That stops this attack:
+    # 1. A hostile peer at address P sends from port 22 to our gossip port at address N, as any node may.
+    # 2. Our agent, which is compromised too, swaps the two addresses: we now have P, and the peer has N.
+    # 3. The peer sends from N's gossip port to P:22. That looks like a reply to step 1, and would reach our port 22.
     yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
 
     # Replies, ICMP errors and pings, from anybody.
@@ -313,9 +317,9 @@ def _match_reply() -> bytes:
 def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
     """Yield the conditions under which an ICMP error is accepted.
 
-    An error quotes a flow, and can lower the path MTU to that flow's *far end*, the address that is beyond the tunnel.
-    One node must not do that to another's flows, so the error must come from the far end itself. The exception is a far
-    end in an accepted subnet, because any router on the way there may report an error.
+    An ICMP error refers to a flow, whose *far end* is the address beyond the tunnel. A hostile node A could send an
+    error about our flow with node B, and so lower our path MTU to B. The error must therefore come from the far end
+    itself. The exception is a far end in an accepted subnet, because any router on the way there may report an error.
     """
     overlay = pinned.overlay_net
     sender = nft.load_source(overlay)
@@ -326,7 +330,8 @@ def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
     pair_set = _name_pair_set(pinned)
     add_sender_pair = sender + nft.load_source(overlay, is_second=True) + nft.update_set(pair_set)
 
-    # The far end is the flow's source in the error's direction. Either end may have started the flow, so try both.
+    # The kernel tracks a source address for each of a flow's two directions. The error travels towards us, so the
+    # source for its direction is the far end. Either end may have started the flow, so each direction gets its rules.
     for direction in Direction:
         is_related = nft.match_state(State.RELATED) + nft.match_direction(direction)
         sender_and_far_end = sender + nft.load_tracked_source(overlay, direction, is_second=True)
@@ -423,6 +428,7 @@ def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:
     yield nft.match_route_through(RouteKey.DESTINATION, pinned.interface) + nft.accept()
     yield nft.match_local_route(RouteKey.DESTINATION | RouteKey.INPUT_INTERFACE) + nft.accept()
 
+    # Accept a reply, unless its source is routed through a tunnel, in which case it should have arrived there.
     is_from_outside = nft.match_route_through(RouteKey.SOURCE, pinned.interface, Comparison.NOT_EQUAL)
     yield _match_reply() + is_from_outside + nft.accept()
 

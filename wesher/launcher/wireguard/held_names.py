@@ -73,7 +73,8 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
         unblocked_addresses = names.entries.keys() - blocked
         names.release(*unblocked_addresses)  # this leaves their names out of what is written next
-        return names.write(held=(), own_address=own_address)  # `held` only affects the helper's report, which isn't used here
+        # `held` only affects the helper's report to the agent, which isn't used here.
+        return names.write(held=(), own_address=own_address)
 
 
 def _find_first_blocked(addresses: list[Address], blocked: Collection[Address | Network]) -> Address | None:

@@ -155,8 +155,8 @@ def _read_kernel_device(index: int) -> tuple[int, Sequence[dict[int, bytes]]]:
 def check_port(port: int) -> None:
     """Raise OSError if WireGuard could not listen on UDP `port`, for IPv4 and IPv6.
 
-    The kernel would report that only when the link comes up, and wireguard-go only in its log. If a service manager
-    forbids sockets of this kind, nothing is checked.
+    Without this check, the kernel would not report the problem until the link comes up, and wireguard-go would merely
+    log it. An IP version is skipped if we can't create sockets for it, as when a service manager forbids them.
     """
     for family, wildcard in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):  # noqa: S104 - as WireGuard does
         try:

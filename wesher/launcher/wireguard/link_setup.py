@@ -45,7 +45,9 @@ def create_kernel_link(pinned: Pinned, node_key: bytes | None = None) -> WireGua
     with _convert_errors_and_mute_log(name), IPRoute() as routing:
         routing.link("add", ifname=name, kind=WIREGUARD)
         try:
-            index = configure_link(routing, pinned)  # before the key: wesher only cleans up links that have its alias
+            # This sets the alias by which wesher recognises the links that it may clean up. It comes first, so that
+            # a crash can't leave our private key in a link without that alias.
+            index = configure_link(routing, pinned)
             with WireGuard() as device:
                 device.set(name, listen_port=pinned.wireguard_port, private_key=b64encode(private))
             routing.link("set", index=index, state="up")

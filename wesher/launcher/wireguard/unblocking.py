@@ -53,8 +53,8 @@ def unblock_as_root(interface: str) -> bool:
         return False
 
     if not blocking_routes and not routing_rules:
-        # There is nothing to unblock, so a running helper is left alone. Without a helper, there may be stale hosts
-        # entries, because unlike routes, they survive a reboot.
+        # There is nothing to unblock, so we needn't stop a helper. But if none is running, clear the hosts entries:
+        # unlike routes, they survive a reboot, so stale ones may remain.
         if find_helper(interface) is None:
             _clear_names(interface)
         return False
@@ -77,8 +77,8 @@ def _stop_and_unblock(interface: str) -> None:
             if is_our_link_gone:
                 _clear_names(interface)
                 unblock_addresses(routing, interface)
-                # If a new helper is running by now, it may have seen the routes and would restore them, so go round
-                # again. A helper that starts after this check finds no routes.
+                # We are done if there is still no helper, because one that starts from now on finds no routes. But a
+                # helper that has started meanwhile may have seen the routes, and would restore them, so we repeat.
                 if not _find_helper_pid(interface):
                     return
             elif time.monotonic() > deadline:

@@ -147,8 +147,8 @@ def _confine(
     is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
     profile = BUNDLED_WIREGUARD_GO_PROFILE if _is_bundled(program) else WIREGUARD_GO_PROFILE
 
-    # At startup, wireguard-go sets the MTU of its link, and exits if that fails. The seccomp filter fakes success;
-    # without the filter, wireguard-go needs CAP_NET_ADMIN.
+    # At startup, wireguard-go sets the MTU of its link, and exits if that fails. Our seccomp filter skips that system
+    # call and reports success. Without the filter, the call is really made, and needs CAP_NET_ADMIN.
     if is_filtered:
         user.assume(capabilities)
     else:
@@ -337,7 +337,8 @@ def _open_uapi(interface: str, helper: Credentials, *, is_world_readable: bool =
     try:
         with suppress(FileNotFoundError):
             os.unlink(temporary_path)
-        # The directory may belong to another user. Unlike chmod, bind doesn't follow a symbolic link.
+        # Set the mode (0644 or 0600) through the umask. The directory may belong to another user, who could replace
+        # the socket with a symbolic link, and a later chmod would follow that link.
         with umask(0o133 if is_world_readable else 0o177):
             listener.bind(temporary_path)
         listener.listen(4)
