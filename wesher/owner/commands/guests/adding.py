@@ -203,7 +203,7 @@ class _Addition:
         terminal.show_remarks()
         rollout.show_members(on_stderr=True)
 
-        self._hand_out(rollout.facts)
+        self._save_and_hand_out_configuration(rollout.facts)
         with noting(_ADDED_ANYWAY.format(self.new.name)):
             is_reachable = verify_endpoints(rollout.session, self._file.inventory, [via])
             rollout.require_match()
@@ -211,7 +211,8 @@ class _Addition:
                 raise ProblemFound
 
     def write(self, before: MeshFile, facts: Mapping[str, Facts], *, yes: bool) -> None:
-        """Add the guest to the file only, and hand out its configuration if the serving node's key is known.
+        """Save the guest in the mesh file, but on no node. If the serving node's key is known, also hand out the
+        guest's configuration.
 
         Raises CommandError if the user declines or `apply` would refuse, or ProblemFound if the endpoint is dead.
         """
@@ -234,7 +235,7 @@ class _Addition:
             _say_next_steps(new, via, self._served, has_configuration=False)
             return
 
-        self._hand_out(facts)
+        self._save_and_hand_out_configuration(facts)
 
         # The endpoint can only be tested if the node serves the file's guests already.
         is_serving = interface and interface.is_from_file and not interface.is_dormant
@@ -270,8 +271,8 @@ class _Addition:
         if facts[via].missing_guest_programs:
             terminal.quote(via, [facts[via].missing_guest_programs])
 
-    def _hand_out(self, facts: Mapping[str, Facts]) -> None:
-        """Write the guest's section along with the node's key, show the configuration, and keep a copy of that key."""
+    def _save_and_hand_out_configuration(self, facts: Mapping[str, Facts]) -> None:
+        """Save the guest and its node's key in the mesh file, hand out the configuration, and back up that key."""
         via = self._entry.via
         keys = self.rollout.keys
         node_key = self._served.key or _get_key(facts[via])

@@ -94,7 +94,8 @@ def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Col
 
     former = []
     for known in GuestHistory.pool(facts).known:
-        # A false record must not get a serving node's own key retired, which would mean editing every device.
+        # A hostile node could list a serving node's own key as a former guest's. We would then revoke that key, and
+        # every guest of the serving node would need a new configuration.
         if known.public_key in inventory.serving_keys:
             continue
         name = present_names.get(known.public_key, known.name)

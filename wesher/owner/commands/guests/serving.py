@@ -102,7 +102,8 @@ class Serving:
         """Enter each node that lacks its guest-key into `_node_keys` if it can be given that key, or else into
         `waiting`, with the reason.
 
-        Only an `approved` node is given a key, because an old commit may have restored the login of a stolen machine.
+        Only an `approved` node is given a key. Having a login isn't enough: if someone checks out an old version of the
+        mesh file, it may still have the login of a machine that has been stolen and revoked since.
         """
         for name, plan in self.plans.items():
             if plan.missing_key is None:
@@ -350,7 +351,8 @@ class Serving:
             return None
 
         if wanted_net is None:
-            # The node is to stop serving. That can wait, unless another node takes over its network.
+            # The node is to stop serving guests. Its interface normally stays until the settings have changed, but
+            # must go now if another node takes over its network.
             is_taken_over = interface is not None and self._overlaps_guest_net(interface.net)
             if is_taken_over:
                 return plan.wanted  # a request without a net stops the interface
