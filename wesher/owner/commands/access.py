@@ -312,8 +312,8 @@ def _make_target(facts: Facts) -> Target:
     name = facts.name.raw
     settings = read_settings_in_force(facts)
 
-    # Anyone with the cluster key can take a name in `unsigned`, so list such a name as a peer even while no member
-    # has it.
+    # Anyone with the cluster key can join under a name in `unsigned`. So if no member has such a name at the moment,
+    # make up an offline member for it, to show what that name would have access to.
     member_names = {member.name.raw for member in node.members}
     unclaimed_names = set(node.unsigned.split(",")) - {"", "all"} - member_names
     peers = list(node.members)
@@ -351,8 +351,8 @@ def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     Such a member only reports a digest of its settings. That reveals its rules in two cases: they are the file's, or
     the member is wide open. `finding.drift` names the settings in which the member differs from the file.
     """
-    # With another `unsigned`, a name in the rules may be somebody else's, and with other `accept-routes`, so may a
-    # guest's address. Even the file's rules then don't say who is admitted.
+    # Two settings besides the rules decide who is admitted. If `unsigned` differs from the file, a stranger may be able
+    # to use a name in the rules. If `accept-routes` differs, a stranger may be able to use a guest's address.
     has_relevant_drift = any(setting in finding.drift for setting in ("allow", "unsigned", "accept-routes"))
     follows_file = not finding.silence and not has_relevant_drift  # `silence` says why it has no usable report
     is_wide_open = finding.verdict is Verdict.WIDE_OPEN

@@ -159,18 +159,19 @@ def quote_unsigned(nodes: Mapping[str, Running]) -> None:
 def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
     """Return the names that may be in `unsigned`: those of the Go nodes that the `nodes` still know.
 
-    Anyone with the cluster key can pose as a Go node, and use any name in `unsigned`. So a Go node is left out if it
-    has the name of a login, a guest or an approved node. Access rules ignore case, and so does this comparison.
+    A Go node runs the original wesher, and can't be approved. Anyone with the cluster key can pose as one, under the
+    name of another device. If that name got into `unsigned`, they would gain that device's access. So the names of
+    logins, guests and approved nodes are left out. Access rules ignore case, and so does this comparison.
     """
-    taken_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
+    reserved_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
     for node in nodes:
         for certificate in Statements(node.statements).certificates:
-            taken_names.add(certificate.name.lower())
+            reserved_names.add(certificate.name.lower())
 
     go_names = set()
     for member in chain_members(nodes):
         name = member.name.raw
-        if member.is_go and name.lower() not in taken_names and name != "all":  # "all" would mean every node
+        if member.is_go and name.lower() not in reserved_names and name != "all":  # "all" would mean every node
             go_names.add(name)
     return go_names
 

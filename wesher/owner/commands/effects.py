@@ -219,6 +219,7 @@ def _group_guest_gains(update: Update, inventory: Inventory) -> dict[tuple[Acces
         if is_unaffected or guest.name not in inventory.guests:
             continue
 
+        # A new guest had no rights. That takes the rule NOBODY, because an empty list would admit everybody.
         old_rights = update.old.rules if guest in old_guests else [NOBODY]
         # Rewrite each rule that matches the guest so that it names this guest alone.
         new_rights = [rule._replace(pattern=guest.name) for rule in new_rules if matches(rule.names, guest.name)]

@@ -197,8 +197,10 @@ def _refuse_unnamed_newcomers(inventory: Inventory, nodes: Mapping[str, Running]
     """Raise CommandError if one of the `unnamed_hosts` lacks an approval. Those are the hosts that are in the file, but
     not on the command line.
 
-    An old copy of the file still has the login of a stolen machine, whose thief can give it a new key. Nothing is
-    checked in a mesh for which the file's owners have signed nothing yet.
+    Suppose that a machine was stolen and revoked, but the user has an old copy of the file, which still has its login.
+    The attacker could give the machine a new key, and `init` would approve that key as a new node's.
+
+    The check is skipped if the file's owners have signed nothing yet, because no host can have an approval then.
     """
     if not inventory.net:
         return
@@ -220,8 +222,9 @@ def _add_own_key(
 ) -> list[OwnerEntry]:
     """Return the `owners` with the user's key among them, and create that key if there is none.
 
-    Ask first if the user's key already owns another mesh with this `net`. Approvals would count in both meshes, so a
-    hostile host may have chosen this net in order to get into the other one (F-194).
+    If the user's key already owns another mesh with this `net`, ask before using it, because an approval would count in
+    both meshes. A hostile host could report the other mesh's net on purpose, have the user approve it here, and then
+    join the other mesh with that approval (F-194).
     """
     if _owns_other_mesh(project, inventory, net):
         terminal.confirm(

@@ -313,8 +313,11 @@ class IdentityChange:
     def _finish_interrupted_changes(
         self, signing: Signing, identity: Identity, other_nodes: Mapping[str, Running]
     ) -> None:
-        """Finish any change that was interrupted: note in the owner's record which key the node has given up, and send
-        that key's revocation to the other nodes that lack it. If no node has the revocation, only warn."""
+        """Finish revoking the keys that the node has given up in earlier, interrupted runs.
+
+        Each such key is noted as revoked in the owner's record, and its signed revocation is sent to the other nodes
+        that lack it. If no node has that revocation, there is nothing to send, and we warn instead.
+        """
         ledger = signing.ledger
         abandoned_keys = self._list_abandoned_keys(signing, identity)
         lines = [f"revoked {key}" for key in abandoned_keys if key not in ledger.record.revoked]

@@ -240,6 +240,7 @@ def _list_token_warnings(signing: Signing, grant: Grant, file: MeshFile) -> Iter
         yield f"this range includes the address of {abbreviate_list(sorted(holders))}"
 
     overlapping_prefixes = {token.prefix for token in ledger.list_tokens() if token.addresses.overlaps(addresses)}
+    # `choose_token_range` allows no overlap with another prefix's valid token, so these tokens are all revoked.
     for prefix in sorted(overlapping_prefixes - {grant.prefix}):
         yield f"this range overlaps that of a revoked token for {Name(prefix)}*; check that its nodes are gone"
 
@@ -259,7 +260,7 @@ def list_tokens(project: Project) -> None:
         terminal.show("there are no tokens")
         return
 
-    members = census.list_others(nodes.values(), ())
+    members = census.list_others(nodes.values(), known=())  # all the members
     node_counts = Counter(member.token_key for member in members if member.is_live)
     rows_by_key = {}  # so that a token which several owners have signed gets a single row
     for token in tokens:
@@ -295,14 +296,17 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         signing = Signing.open(project.key, inventory, census.list_running(facts))
         net = signing.ledger.net
 
-        # A fingerprint covers an address too: the one that the user has typed, or else the default for the name.
+        # A fingerprint is computed from the node's address as well as its keys. We expect the node to have the address
+        # that the user has typed, or else the default one for its name.
         expected_address = address or derive(net, name.encode(), 0)
         public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, expected_address)
 
+        # Unless the user has typed an address, one that the file fixes for this name takes precedence.
         approved_address = address or inventory.addresses.get(name.lower(), expected_address)
         address_to_set = None  # stays None unless the user must set the address on the node by hand
         if approved_address == expected_address:
-            # `signing.approve` refuses a taken address too, but this error has a command with a free one.
+            # `signing.approve` would also refuse another node's address. We check first, because our error suggests a
+            # command with a free address.
             proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
             _refuse_taken_address(signing, name, approved_address, proof_for_any_address)
         elif not is_derived(net, name.encode(), approved_address):

@@ -90,9 +90,11 @@ def find_losses(
 ) -> Losses:
     """Return what has stopped working, given the tunnels from `before` and `after` the latest change.
 
-    `turn` are the nodes that the latest change was made on. `changed` are the nodes, of this turn or an earlier one,
-    that have kept their change or may have. A node that has vanished counts as asleep, like a closed laptop, if neither
-    group can be the cause.
+    A rollout changes a few nodes at a time. `turn` has the nodes of the latest change. `changed` has all the nodes so
+    far that have kept their change, or may have.
+
+    A node may also vanish for reasons of its own, as when a laptop is closed. It counts as `asleep`, and not as a loss,
+    if neither the nodes in `turn` nor those in `changed` can have caused that. Otherwise it is `doubtful`.
     """
     lost_peers = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
     silent = {*after.unreachable, *after.failed}  # these haven't run their test

@@ -262,6 +262,7 @@ def check_members(session: Session, file: MeshFile, facts: Mapping[str, Facts], 
     answers: dict[Name, AskedMember] = {}
     if judge.has_owner:
         asked = {member.name for member in selected_members if _can_answer(member)}
+        # A member whose drift the user has waived is asked too, but we don't wait for its answer.
         awaited = {name for name in asked if not matches(selection.waived, name.raw)}
         answers = _Inquiry(session, nodes, asked, awaited).run()
 

@@ -279,7 +279,8 @@ def _open_succession(
             "`wesher-owner owners add`, or revoke a node that you don't trust"
         )
 
-    # Another owner's signature only makes up for the leaver's if every node accepts it.
+    # The batch skips whatever a remaining owner has signed already. That is only safe if every node accepts that
+    # owner's signatures, so leave out the owners that some node lacks.
     successors = census.list_unanimous_owners(new_inventory.owners, nodes.values())
     return Signing.open(key, replace(new_inventory, owners=successors), nodes)
 
@@ -290,9 +291,9 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
     When an owner is removed, the nodes forget that owner's revocations, so a stolen machine could come back with its
     certificate.
 
-    Warn if such a key is still in use. That is suspicious, because a node drops a key's approval when it accepts the
-    revocation. The leaver may have planted the revocation on a node that still had them as an owner, hoping that our
-    signature would make it count everywhere.
+    Warn if such a key is still in use, because a revocation that the mesh had accepted would have ended that. It may be
+    a trap: the leaver revokes a good node's key, and hands that revocation to a node that still has them as an owner.
+    We find it there and sign it again, and our signature locks the good node out everywhere.
     """
     statements = signing.ledger.statements
     nodes = signing.nodes.values()
@@ -315,8 +316,8 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
 def _approve_again(signing: Signing, leavers_statements: Statements) -> list[Certificate]:
     """Renew the approvals that no owner but the leaver has signed, and return the certificates that aren't renewed.
 
-    The leaver may have planted any of these certificates. So one is only renewed if we have logged in to that node, and
-    it has reported the same key.
+    The leaver may have approved a machine of their own under a node's name. So a certificate is only renewed if we have
+    logged in to the node with that name, and the node has reported the certificate's key.
     """
     lapsing = []
     renewed_names = set()  # a node may have several certificates, but needs just one new approval
@@ -342,7 +343,8 @@ def _describe_lapsing_approvals(
 ) -> Iterator[str]:
     """Yield the lines about the certificates and tokens that stop working with the leaver's removal.
 
-    No fingerprint is shown, because one that was copied from here would approve whatever the leaver has planted.
+    Fingerprints are left out on purpose. The leaver may have approved a machine of their own under a node's name. If we
+    showed its fingerprint, the user might paste that into `approve`, and so keep the leaver's machine in the mesh.
     """
     names = sorted({str(Name(certificate.name)) for certificate in lapsing})
     if names:
@@ -493,8 +495,9 @@ def _renew_copies(project: Project, session: Session, nodes: Collection[str]) ->
 def _check_replaceable(project: Project, session: Session, names: Collection[str]) -> dict[str, Running]:
     """Return the nodes' state. Raises CommandError unless all answer, have an owner, and require approvals.
 
-    Whoever has stolen the old key can make these checks fail, and locking that thief out takes a new key. So if the
-    logins work but a later check fails, we offer to create the new key before raising the error.
+    An attacker who has stolen the old key can make these checks fail on purpose. The user then needs a new key to lock
+    the attacker out by hand. So if the logins work but a later check fails, we offer to create that key before raising
+    the error.
     """
     with noting("To lock out a node that you cannot log in to, name all those that you want to keep."):
         session.require(names, "nothing was changed")
@@ -545,13 +548,14 @@ def _sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statement
 
     Without those revocations, nodes that were renamed or stolen would reappear as failed members.
 
-    Raises CommandError if a node's key is revoked, or if the old key's record has it under another name. We trust that
-    record, because it is the user's own. In contrast, a thief may have signed a former certificate, so a conflict with
-    one only adds a warning.
+    Raises CommandError if a node's key is revoked, or if the record of the user's `old_key` has that node key under
+    another name. We trust the record, because the user's own commands have written it. A conflict with a former
+    certificate merely adds a warning, because an attacker may have signed that certificate with a stolen owner key.
     """
     net = signing.ledger.net
     old_record = old_key.read_record(net)
     revoked_keys = old_record.revoked | {encode_key(key) for key in former_statements.revoked}
+    # Revoking a guest takes no signature, so those revocations are just copied to the new key's record.
     signing.key.add_to_record(net, [f"revoked-guest {key}" for key in sorted(old_record.revoked_guests)])
 
     _refuse_wrong_keys(signing.nodes, old_record, revoked_keys)

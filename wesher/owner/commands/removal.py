@@ -212,10 +212,10 @@ def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> T
     group_patterns: list[str] = []
     for group in groups:
         group_patterns += expand_word(inventory, group)
-    reviewed_patterns = _list_reviewed_patterns(project, groups)
+    reviewed_patterns = _list_reviewed_patterns(project, groups)  # the same groups, as the user has last trusted them
 
-    # A name that the file doesn't know counts as both a node's and a guest's. But one that ends in `*` is a token's
-    # pattern, and so never a guest's.
+    # A name may be a node's unless the file lists it as a guest, and a guest's unless the file lists it as a node. So
+    # an unknown name goes into both lists. But one that ends in `*` is a token's pattern, and never a guest's.
     node_words = [name for name in names if name.lower() not in inventory.guests]
     node_words += [node for node in inventory.nodes if matches(group_patterns, node) and node not in names]
     guest_names = [name for name in names if name not in inventory.nodes and not name.endswith("*")]
@@ -302,8 +302,8 @@ def _tidy_up(
         rollout = Rollout.of_edit(project, session, before, project.read_trusted(), cut_off)
         rollout.prepare()
         is_agreed = expected is not None and rollout.is_limited_to(before, expected)
-        opened = rollout.confirm((), yes=yes, is_agreed=is_agreed)
-        rollout.carry_out(opened)
+        opened_nodes = rollout.confirm(may_open=(), yes=yes, is_agreed=is_agreed)
+        rollout.carry_out(opened_nodes)
         rollout.show_members(on_stderr=False)
         rollout.require_match()
 
@@ -345,9 +345,9 @@ class _Revocation:
     def run(self, consent: Consent, *, is_stolen: bool = False) -> Revoked:
         """Find out what the targets stand for, ask the user, and lock it all out.
 
-        We don't log in to a node that is being revoked, because that could hand it our sudo password, and its host
-        shares no password with any other. If the device `is_stolen`, we also avoid other logins that may lead to or
-        through its host. Raises CommandError if the user declines, or the revocation can't be made.
+        A node that is being revoked must not learn a sudo password. So this doesn't log in to it, and takes its host
+        out of any group of hosts that share a password. If the device `is_stolen`, we also avoid other logins that may
+        lead to or through its host. Raises CommandError if the user declines, or the revocation can't be made.
         """
         record = self._read_record()
         target_names = _find_targets(record, self.inventory, self.targets.node_words)
@@ -388,13 +388,15 @@ class _Revocation:
         If a node's agent fails, or the node is being removed, we only get what root can read without the agent.
         """
         session = self.session
-        leaving = list(session.hosts)  # so far, the session only has the nodes that `remove` is about to remove
+        # So far, `remove` has logged in to just the leaving nodes, and `revoke` to none.
+        leaving = list(session.hosts)
         session.log_in(logins, any_will_do=True)
         facts = session.each("reading its state", _read_facts, logins)
         facts |= session.survey_failed(logins)
 
-        # The session has skipped any login that may pass through a stolen host. If we need one, the user can allow it.
-        risky_logins = session.ask_for_left_out(self._list_needed(facts), any_will_do=True)
+        # The session has skipped any login that may pass through a stolen host. Let the user allow those without which
+        # the revocation can't be completed.
+        risky_logins = session.ask_for_left_out(self._list_nodes_worth_risky_login(facts), any_will_do=True)
         facts |= session.each("reading its state", _read_facts, risky_logins)
         facts |= session.survey_failed(risky_logins)
 
@@ -402,7 +404,7 @@ class _Revocation:
         leaving_facts, _ = session.try_each(read_roots_facts, reached_leaving)
         return leaving_facts | facts
 
-    def _list_needed(self, facts: Mapping[str, Facts]) -> list[str]:
+    def _list_nodes_worth_risky_login(self, facts: Mapping[str, Facts]) -> list[str]:
         """Return the nodes that are worth a risky login, given the `facts` of those that were safe to log in to.
 
         Gossip spreads a signature from any node that accepts it, so all nodes are worth it if none of the safe ones
@@ -464,7 +466,8 @@ class _Revocation:
         is_owner = key.exists and key.read_public().key in self.inventory.owner_keys
         if not candidates:
             return None, []
-        if not non_guests and not is_owner:  # all words name guests, which a user may revoke without being an owner
+        # If all words name guests, the user needn't be an owner. An owner goes on, to look for nodes with those names.
+        if not non_guests and not is_owner:
             return None, []
 
         signing = Signing.open(key, self.inventory, census.list_running(facts))
@@ -476,7 +479,9 @@ class _Revocation:
         if signing.nodes:  # these are the running nodes, which can take a signature
             for word in node_words:
                 _find_keys(signing, word)  # raises if there are none
-        elif not guests:  # with guests, `_revoke_guests_and_nodes` cuts those off before it raises this error
+        elif not guests:
+            # No node can take a signature. If there are guests, this error is put off until they have been cut off,
+            # and is then raised by `_revoke_guests_and_nodes`.
             raise CommandError(_NOBODY_TO_TELL)
         return signing, node_words
 
@@ -588,9 +593,9 @@ def _ask_about_guests_and_keys(consent: Consent, guests: GuestRevocation, signin
     if not guests.guests:
         signing.check_is_obeyed(signing.nodes.values())
     elif signing.warnings and consent.yes:
-        # --yes never accepts a warning about a signature. So that this doesn't delay cutting off the guests, the user
-        # is asked about the signatures afterwards.
-        consent.require_for_devices(guests, None)
+        # --yes covers the guests, but never a signature with a warning. A joint question would therefore keep the
+        # guests connected until the user answers. So confirm just the guests now, and the signatures afterwards.
+        consent.require_for_devices(guests, signing=None)
         return False
 
     consent.require_for_devices(guests, signing)
@@ -600,8 +605,9 @@ def _ask_about_guests_and_keys(consent: Consent, guests: GuestRevocation, signin
 def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, targets: Targets) -> list[ServedGuest]:
     """Return the guests to revoke, after asking about any that only match through an unreviewed change to a group.
 
-    Someone may have edited a group so that it matches a guest that the nodes serve but the file doesn't list.
-    `_list_regrouped` can't detect that (F-210). Such guests are left out unless the user agrees.
+    Suppose that the nodes serve a guest that the file doesn't list, and someone edits a group so that it matches that
+    guest. Revoking the group would now revoke the guest too. `_list_regrouped` only compares files, so it can't warn of
+    that (F-210). Such guests are left out unless the user agrees.
     """
     reviewed = []
     unreviewed_names = []
@@ -754,7 +760,8 @@ def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:
 def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
     """Return the nodes and tokens that the `words` stand for, as far as that can be told without asking any node.
 
-    Warn of a word that we can't identify. It may be a node behind one of the logins, which we then fail to avoid.
+    Warn of a word that we can't identify. It may stand for a node that the file lists under another name. We would not
+    know to stay away from that node, and would log in to it.
     """
     targets: set[str] = set()
     for word in words:
