@@ -36,7 +36,8 @@ def encode_view(serial: int, body: bytes) -> bytes:
 def request_view(path: str, timeout_s: float, max_bytes: int) -> bytes | None:
     """Ask the agent for its public view, and return that as JSON, or None if the agent is still starting.
 
-    The agent replaces the file's single line whenever the file is opened, so this polls until a new line is complete.
+    Opening the file is the request. The agent learns of it through inotify, and overwrites the file's single line with
+    a new view. So this rereads the file until the line has changed and is complete.
 
     Raises ConnectionRefusedError if the agent is gone, TimeoutError if it doesn't write a view in time, another OSError
     if the file can't be read, and ValueError if it is too long or not a regular file.

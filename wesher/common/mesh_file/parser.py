@@ -125,11 +125,12 @@ class MeshFile:
         return selected
 
     def _derive_guest_settings(self, node_name: str) -> Iterator[tuple[str, str]]:
-        """Yield (setting, items to add to it) for what the node needs because of guests.
+        """Yield (setting, items to add to it) for each setting of the node that the file's guests affect.
 
-        A node that serves guests advertises a route to their network. A node that admits a guest (opens a port to it)
-        accepts that route, but only via the serving node. WireGuard then drops packets with a guest's address from any
-        other node, so none can pose as a guest.
+        guests          the guests that the node admits, which means that it opens a port to them
+        routes          the guests' network that the node itself serves
+        accept-routes   the network of each admitted guest, but only via the node that serves it. WireGuard then drops
+                        packets with a guest's address from any other node, so no other node can pose as a guest.
         """
         admitted_guests = self.select_guests(node_name)
         if admitted_guests:
@@ -420,9 +421,9 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
     A token may admit nodes that the file doesn't list, even under a guest's name. So the assertion must hold for every
     possible name that its patterns and the section's patterns match.
 
-    Those names can't be listed, so each `node` and `source` below may be a pattern that stands for them. Besides db*
-    itself, it is enough to try each narrower pattern, such as db1*, that a section or a rule mentions. Two patterns
-    never overlap in any other way.
+    Those names can't be listed, so each `node` and `source` below may be a pattern that stands for many names. For
+    db*, we try db* itself, and each narrower pattern that a section or a rule mentions, such as db1*. That covers every
+    name: a * only comes at the end of a pattern, so if two patterns overlap, one of them contains the other.
     """
     for node in _list_nodes_to_try(file, section):
         rules = file.select_rules(node)

@@ -85,7 +85,8 @@ def progress(activity: str, *, is_logged: bool = False) -> Iterator[None]:
     """Show the activity and its elapsed time on standard error while the block runs. If that is not a terminal, print
     one line if `is_logged` is set, and otherwise nothing.
 
-    The block must not start the command's reader (host/reader.py), and may only print within `making_room`.
+    The block may only print within `making_room`. It must not fork the command's unprivileged child (host/reader.py),
+    which could inherit a lock that the spinner's thread holds.
     """
     if not is_animated(sys.stderr):
         if is_logged:

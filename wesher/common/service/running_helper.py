@@ -120,14 +120,14 @@ def list_hosts_files(interface: str) -> Sequence[str]:
 def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: str | None) -> None:
     """Record this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
 
-    The settings go into a file that stays open and locked, even across exec, to show that the helper is alive. Closing
-    any descriptor of that file releases the lock, so call this after `install_fds`, which would close it.
+    The settings go into a file that stays open and locked, even across exec, to show that the helper is alive. Call
+    this after `install_fds`, which would otherwise close the file and so release the lock.
     """
     path = _locate(interface)
     directory = os.path.dirname(path)
 
     service = parse_service(_read_own_cgroup())
-    hosts_files = set(list_hosts_files(interface))
+    hosts_files = set(list_hosts_files(interface))  # those of earlier helpers since boot stay on record
     if hosts_file:
         hosts_files.add(hosts_file)
     content = {"settings": [*settings.items(), ("service", service)], "hosts_files": sorted(hosts_files)}
@@ -194,11 +194,14 @@ def _read_with_pid(path: str) -> tuple[_Content, int | None]:
 
 
 def _open_trusted(path: str) -> int:
-    """Open the file. Raises OSError, including when its directory isn't reserved for root or a helper.
+    """Return a file descriptor for reading the file. Raises OSError if it can't be opened, or if an untrusted user
+    could have put it there.
 
-    Normally any owner of the directory is trusted: only root can create /run/wesher-priv, so root chose whoever owns it
-    or a directory in it. But in a container, the parent may be a volume that everyone can write. The directory must
-    then belong to root or to us. A read-only mount of the volume, as in the agent's container, doesn't count as shared.
+    Other users must not be able to write to the file's directory. Who may own that directory depends on its parent:
+    - Normally only root can create /run/wesher-priv, so root chose who owns it and the directories in it. Any owner is
+      trusted.
+    - In a container, the parent may be a volume that everyone can write to. The owner must then be root or this
+      process's user. A volume that is mounted read-only, as in the agent's container, counts as the normal case.
     """
     directory, name = os.path.split(path)
     is_parent_shared = _is_shared_volume(os.path.dirname(directory))

@@ -148,8 +148,11 @@ def _has_cluster_key(words: Sequence[str], variables: Mapping[str, str]) -> bool
 
 
 def describe_misplaced_settings(service: Service) -> list[str]:
-    """Return a warning for each option that other units need, but that the daemon gets from a drop-in instead of the
-    settings file. Raises NoUnit as `read_command` does."""
+    """Return a warning for each option that must be in the settings file, but is set in a unit or a drop-in instead.
+
+    The units that block addresses at boot and set up forwarding only read the settings file, so they would miss such an
+    option. Raises NoUnit as `read_command` does.
+    """
     try:
         instance = Instance.of_unit(service.settings["Id"])
     except UserError:  # the administrator's own unit, which pulls in no others

@@ -189,8 +189,9 @@ def merge_record(keys: ClusterKeys, record: KeyRecord, seconds_since_2020: int) 
     grace = min(max(record.grace, MIN_GRACE_S), MAX_GRACE_S)
     received = HeldKey(record.key, record.epoch, record.phase, grace)
 
-    # A key that we have dropped can come back as the primary: a member that still held it may have received a record
-    # that raised its epoch, and with that its rank.
+    # A key that we have dropped is accepted again if it would now be the primary. That can happen as follows: another
+    # member still holds the key, and receives a record that raises the key's epoch. The key then outranks our primary,
+    # so that member encrypts with it, and sends us the new record.
     would_be_primary = received.phase is KeyPhase.USED and received.rank > keys.primary.rank
     if not would_be_primary and any(dropped.fingerprint == received.fingerprint for dropped in keys.dropped):
         return keys
@@ -260,8 +261,9 @@ def apply_configured_key(keys: ClusterKeys, key: bytes) -> tuple[ClusterKeys, st
 def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()) -> ClusterKeys:
     """Return the ring as it is `seconds` later, without the expired keys, or the same object if no key has a timer.
 
-    `needed` lists the fingerprints of the keys that members still need, most important first. These keys move to the
-    front of the ring in that order. The timer of a needed key in the phase USED stays at MIN_GRACE_S or more."""
+    `needed` lists the fingerprints of keys that may be the newest that some member has, most important first. These
+    keys move to the front of the ring in that order, because a full ring evicts from the back. If such a key is in the
+    phase USED, it doesn't expire either: its timer stays at MIN_GRACE_S or more."""
     if all(key.seconds_left is None for key in keys.held):
         return keys
 
@@ -291,8 +293,11 @@ def _count_down(key: HeldKey, seconds: float, *, is_needed: bool) -> float | Non
 
 
 def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterKeys:
-    """Return the ring with the keys `held`, restarting the timer of each key whose role has changed. No retiring key
-    outlasts the primary key's grace period, whatever period an attacker gave to earlier keys."""
+    """Return the ring with the keys `held`, restarting the timer of each key whose role has changed.
+
+    The timer of every retiring key is also capped at the primary key's grace period. An attacker may have given the old
+    keys a very long timer, and the cap lets the next rotation shorten it.
+    """
     former_primary = keys.primary
     running_timers = {(key.key, _get_role(key, former_primary)): key.seconds_left for key in keys.held}
 
@@ -322,7 +327,8 @@ def _start_or_cap_timer(seconds_left: float | None, lifetime_s: float) -> float:
 def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     """Return the ring with `new` added, or the same object if there is no room for it.
 
-    If `new` ranks below the primary key, it never replaces a key or takes the last free slot."""
+    A key that ranks below the primary is only added if a slot stays free afterwards. A key that ranks higher may take
+    the last slot, and in a full ring it replaces the least valuable key."""
     free_slots = MAX_HELD_KEYS - len(keys.held)
     if new.rank < keys.primary.rank and free_slots <= 1:
         return keys

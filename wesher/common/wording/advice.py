@@ -142,7 +142,7 @@ class Setup:
             unit=self._unit,
             instance=at_sign + instance,  # "@lab" for wesher@lab, and "" for wesher
             options=", ".join(step.options),
-            settings="= ".join(names),  # "a= b", to which the template adds the last `=`
+            settings="= ".join(names),  # for --a and --b, a template's "{settings}=" becomes "a= b="
             variables=", ".join(variables),
             force="--force " if needs_force else "",
             value=step.value,
