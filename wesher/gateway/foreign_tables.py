@@ -192,8 +192,9 @@ def _find_hooked_tables(kernel: Netlink, version: int, hooks: Collection[str]) -
             return None
         return family, name
 
-    tables = kernel.dump(_GET_CHAIN, _REQUEST.pack(0), find_table)
-    return list(dict.fromkeys(tables))
+    all_families = 0
+    tables = kernel.dump(_GET_CHAIN, _REQUEST.pack(all_families), find_table)
+    return list(dict.fromkeys(tables))  # a table may have several such chains
 
 
 def _is_named_set(message: bytes) -> bool:

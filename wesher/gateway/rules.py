@@ -228,7 +228,8 @@ def _list_optional_chains(
         yield _Chain("naming", naming, "nat hook prerouting priority dstnat - 5")
 
     if translated:
-        # This comes after the rules of Docker, Podman, Kubernetes and firewalld.
+        # `arriving` has already overwritten the destination with `inner`. This DNAT to the same address makes the
+        # kernel translate the replies. It comes after the rules of Docker, Podman, Kubernetes and firewalld.
         returning = [
             f"ct original ip daddr {outer} ip daddr {inner} dnat to {inner}" for outer, inner in translated.items()
         ]
@@ -279,8 +280,9 @@ def _list_arriving_rules(
     if queries:
         yield f"{queries} accept"
     if forwarding.guests_net:
-        # Drop new connections to the guests' network. The rules above would let them pass, because that network is
-        # among the subnets (for the sake of replies), and this host has an address in it.
+        # Drop new connections to the guests' network. `_list_node_rules` lets the nodes reach this host and its
+        # subnets. That includes this host's address on the guests' link, and the guests' network itself where it is
+        # advertised as a subnet, so that replies find their way to the guests.
         from_all_but_this_host = '!= "lo"'
         has_mesh_file = bool(forwarding.guests_mesh)
         senders = from_all_but_this_host if has_mesh_file else _format_tunnels(forwarding.overlays)
@@ -349,8 +351,12 @@ def _list_guest_rules(
 ) -> Iterator[str]:
     """Yield the rules that decide which destinations each guest may reach.
 
-    The order matters: packets for the Internet (the *exit*) are accepted before the access rules apply, and those for
-    this node's website after them. Whatever is left must be within the guest's reach.
+    They apply in this order:
+    1. Accept packets for the Internet from guests that have an *exit*, which means Internet access.
+    2. Apply the access rules, except to packets for a tunnel, whose far end has rules of its own.
+    3. Accept packets for this node's website from guests that have an exit.
+    4. Drop packets for anything outside the guest's *reach*, the networks that it may use.
+    5. Drop packets for destinations outside the mesh, unless root has named them.
     """
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
@@ -487,9 +493,10 @@ def _list_web_rules(forwarding: Forwarding, translated: Mapping[Address, Address
     not go out to the outer address: some clouds drop them, and a router may answer with its own settings page. So we
     translate it ourselves.
 
-    Only the first DNAT counts, so one here would disable the rules that publish containers' ports. Instead, this merely
-    overwrites the destination. If no container's rule matches, the chain `returning` then adds the DNAT that the
-    replies need.
+    The translation can't be a DNAT here. The kernel only applies a connection's first DNAT, so ours would disable the
+    later one that publishes a container's port. Instead, the rule overwrites the packet's destination with the inner
+    address. If no container's DNAT follows, the chain `returning` adds one, so that the kernel translates the replies
+    back to the outer address.
     """
     guests = [guest for guest in forwarding.guests if guest.has_exit]
     to_web = f"meta l4proto {{ tcp, udp }} th dport {_format_set(WEB_PORTS)}"
@@ -527,8 +534,9 @@ def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], co
 
     A `condition`, which ends with a space, limits the rule to the packets that match it.
 
-    Linux 6.1 activates a new table a moment before it fills this kind of set. The set lists what is allowed, so that
-    this can only lose packets, and never let one through."""
+    The rule's set lists the allowed pairs of guest and network, rather than the forbidden ones, so that it fails
+    closed. Linux 6.1 activates a new table a moment before it fills this kind of set, and in that moment the rule drops
+    allowed packets too."""
     allowed_pairs = []
     for address, networks in reach.items():
         for network in _merge(networks):
@@ -571,8 +579,10 @@ def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
 def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Iterator[str]:
     """Yield the chain `vouching`, which lets other nodes trust the addresses of the mesh file's `guests`.
 
-    Nothing but replies is sent to those guests. A guest's packets may only enter its own mesh, and only with its own
-    source address, which nobody else can use. The chain runs after all NAT, and sees this host's own packets too.
+    The chain runs after all NAT, and sees this host's own packets too. It ensures that:
+    - a guest's packets enter no mesh but the guest's own, and keep their source address there
+    - nobody else sends packets into a mesh with a guest's source address
+    - the guests receive nothing but replies
     """
     link = _quote(GUESTS_INTERFACE)
     tunnels = _format_tunnels(forwarding.overlays)
@@ -581,7 +591,8 @@ def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Ite
 
     if guests:
         addresses = _format_addresses(guests)
-        # Drop the masqueraded connections that a guest may still have from before the mesh file managed it.
+        # A guest may have been added by hand first, when its connections were masqueraded. Those that are still open
+        # would go on using this node's address, so drop them in both directions.
         for direction in ("iifname", "oifname"):
             yield f"{direction} {tunnels} ct status snat ct original ip saddr {addresses} drop"
         yield f"{_match_guests(guests)} oifname {_quote(forwarding.guests_mesh)} accept"

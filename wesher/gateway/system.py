@@ -119,7 +119,7 @@ def _update_interlock(guests: Collection[Address]) -> None:
         return
 
     for setting, value in interlock.SYSCTLS.items():
-        if not _read_sysctl(4, GUESTS_INTERFACE, setting):
+        if not _read_sysctl(4, GUESTS_INTERFACE, setting):  # any value but 0 will do
             _write_sysctl(4, GUESTS_INTERFACE, setting, value)
     try:
         interlock.engage(guests)
@@ -180,7 +180,8 @@ def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, c
     forwarding is left on, and the table goes on blocking the `closed_interfaces`.
     """
     interfaces = _list_interfaces(version)
-    was_turned_on_by_wesher = bool(closed_interfaces)  # wesher only starts closing interfaces when it turns it on
+    # If forwarding had been on already, wesher would not have closed any interfaces.
+    was_turned_on_by_wesher = bool(closed_interfaces)
     if was_turned_on_by_wesher:
         known_interfaces = closed_interfaces | forwarding.list_interfaces()
         new_interfaces = interfaces - known_interfaces

@@ -31,14 +31,15 @@ def add_aliases(nodes: Names) -> Names:
 
 
 def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | None:
-    """Return the response, or None if the query is for the resolvers.
+    """Return the response, or None if the query must be passed on to this host's resolvers.
 
-    The resolvers get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the
-    address of a name without a domain, or for the name of a private address, which systemd-resolved and dnsmasq would
-    look up in the operator's own hosts lines. Zone transfers are refused, because a resolver might allow one to a query
-    that seems to come from this host.
+    These queries are never passed on:
+    - A zone transfer. A resolver might allow it, because the query would seem to come from this host.
+    - A query for the name of a private address, or for the address of a name without a domain. systemd-resolved and
+      dnsmasq would answer from the operator's own lines in /etc/hosts.
+    - A query for a name under `mesh`, which would tell strangers about the nodes.
 
-    The resolvers do get a node's full name, such as `mail.example.com`, because the public may know it too.
+    A node's full name, such as `mail.example.com`, is passed on, because public DNS may know it too.
 
     A guest that `has_exit` gets no IPv6 addresses. Its tunnel swallows IPv6 without an error, so a program that tries
     addresses in turn would wait two minutes for each.

@@ -24,8 +24,9 @@ from wesher.gateway.names.answers import Names, encode_addresses, encode_failure
 def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network], nodes: Names) -> bytes:
     """Return the response to `message` for a guest that may reach the networks in `reach`.
 
-    A *host-only* address, such as 127.0.1.1, would lead the guest to itself or nowhere. If the resolvers answer with
-    one, it is left out, or the servers behind them are asked instead.
+    A *host-only* address would lead the guest to itself or nowhere. That is a loopback or link-local address, or a
+    private address of this host outside `reach`. If the resolvers may have taken one from /etc/hosts, the servers
+    behind them are asked instead.
 
     The resolvers are asked over the same `kind` of socket as the guest has used, so a truncated answer makes the guest
     itself switch to TCP. Raises OSError if this host's files or addresses can't be read.
@@ -49,7 +50,7 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
     may_be_from_hosts_file = response.has_alias or sources.is_local_name(query.name)
     if not may_be_from_hosts_file:
         # The resolver may be blocking the name on purpose, so don't bypass it. Just leave out the loopback and
-        # link-local addresses.
+        # link-local addresses. With an empty `unreachable`, this host's private addresses stay in the answer.
         return _encode_usable_addresses(query, response, unreachable=())
 
     def is_usable(candidate: Response) -> bool:

@@ -27,8 +27,11 @@ def read_names(interface: str) -> Names:
 
 
 def _read_own_name(interface: str) -> Names:
-    """Return this node's own name and overlay address, which are only in its hosts file if it has a hosts-suffix.
-    Raises OSError if the interface can't be read."""
+    """Return this node's own name with its overlay address, or {} if it has no helper or no address. Raises OSError if
+    the interface can't be read.
+
+    The hosts file can't be relied on for this, because a node without a hosts-suffix doesn't list itself there.
+    """
     helper = find_helper(interface)
     if helper is None:
         return {}
