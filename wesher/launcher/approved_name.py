@@ -69,7 +69,9 @@ def _choose_name(
         return recorded
     if answer == _NO_CERTIFICATE:
         was_approved = recorded.is_approved or _has_had_certified_peer(key_dir, interface)
-        if was_approved:  # the agent may be hiding the certificate
+        if was_approved:
+            # A hostile agent could remove the certificate from its state file, so that the node gets the host name, and
+            # with it that name's access rules.
             return recorded
         return RecordedName()
 
@@ -88,7 +90,8 @@ def _ask_reader(
     An owner's certificate may have any name, but a token's must have one of `token_names`. Return _NO_CERTIFICATE if no
     statement in the file mentions the node's key, and _CANNOT_TELL in every other case, including errors.
     """
-    # Root reads the files after the fork, when the reader asks. Otherwise the reader would inherit the node key.
+    # When the reader calls `read_files`, root's process runs `_read_files` and sends back the result. If root read the
+    # files before the fork instead, the private node key would be in the memory that the reader inherits.
     read_files = delegate(_read_files, key_dir, interface, state_file)
 
     def find_name() -> str:

@@ -100,8 +100,8 @@ def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: b
     If the state file is missing, the Go wesher 0.2.6's is handed over instead, if there is one. Return whether the
     directory exists, which it always does unless this is a dry run. Raises LaunchError.
 
-    A file of root's is only handed over if root owns the directory too. In the agent's directory, an attacker who
-    controls the agent could have made a hard link to any of root's files.
+    A state file that belongs to root is refused unless root owns the directory too. A hostile agent that owns the
+    directory could replace the state file with a hard link to any of root's files, and so become that file's owner.
     """
     with nullcontext() if dry_run else _act_as_directory_owner(directory, agent):
         fd = _create_and_open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
@@ -213,7 +213,8 @@ def _open_existing_directory(path: str, user: Credentials, is_ours: Callable[[st
     """Return a file descriptor for the directory. Raises LaunchError if it can't be opened or isn't safe to give to
     `user`.
 
-    If root owns it, every name in it must satisfy `is_ours`, or `--state-dir /etc` would give away the system.
+    The directory must belong to `user` or to root. If root owns it, `is_ours` must accept the name of every file in it.
+    Otherwise a mistake such as `--state-dir /etc` would make `user` the owner of /etc.
     """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)

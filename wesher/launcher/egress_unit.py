@@ -32,8 +32,9 @@ def confine_agent(unit: str) -> bool:
     """Load the egress table for the agent of `unit`, or remove the last one if it should have none. Return whether
     there is one now.
 
-    The table's *owner* is a netlink socket that systemd keeps open, and that protects the table from other programs. If
-    the kernel or nft is too old for owners, this function never returns, but reloads the table whenever it is removed.
+    The table's *owner* is a netlink socket that systemd keeps open. Other programs can't change or remove an owned
+    table. If the kernel or nft is too old for owners, the table is loaded without one. This function then never
+    returns: it watches the table, and reloads it whenever it is removed.
 
     Raises NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place.
     """

@@ -93,6 +93,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         names = printable(", ".join(unknown))
         messages.warn(f"unknown environment variables are ignored: {names}")
 
+    # --join is the agent's option. The helper only publishes the contacts that name a port, for `wesher invite`.
     contacts = Settings(environment).parse_if_valid("join") or ()
     return HelperArguments(
         pinned=pinned,

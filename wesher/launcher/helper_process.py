@@ -150,7 +150,8 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     config.user.assume([NET_ADMIN])
     if config.sandbox != SANDBOX_OFF:
         set_resource_limits(MAX_OPEN_FDS)
-    exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
+    # The helper ignores its argument, which only shows in ps(1) which mesh the process belongs to.
+    exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")
 
 
 def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: int | None) -> int | None:
@@ -159,7 +160,8 @@ def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: i
     pinned = config.pinned
     if hosts_fd is not None:
         disable_lines_outside(pinned, hosts_fd)
-    # Unblock whatever lies outside the present --overlay-net and --accept-routes. The helper wouldn't see those routes.
+    # Earlier settings may have left blocking routes outside the present --overlay-net and --accept-routes. The helper
+    # doesn't look there, and so would never remove them.
     unblock_addresses(routing, pinned.interface, kept=pinned)
     remove_former_subnets(routing, pinned, config.link.index)
 
@@ -186,9 +188,9 @@ def _update_access_rules(
     if netfilter is None:
         return None
 
-    # The table's sets may still grant rights to the last helper's peers. The new helper can only withdraw a peer's
-    # rights if it knows the peer's address, and it doesn't know those from a former overlay net. So withdraw all rights
-    # now if there is such a peer, or if no peer is left.
+    # The table's sets may still grant rights to the addresses of the last helper's peers. The new helper can only
+    # withdraw the rights of an address that it inherits with a peer. So empty the sets now if it inherits no peers, or
+    # if a peer's address is None, which means that it isn't in the present overlay net.
     has_peer_from_former_net = None in inheritance.peers.values()
     if has_peer_from_former_net or not inheritance.peers:
         empty_sets(netfilter, pinned_without_guests)
@@ -196,13 +198,17 @@ def _update_access_rules(
 
 
 def _open_helper_files(config: HelperConfig, hosts_fd: int | None, blocked_fd: int | None) -> dict[str, int | None]:
-    """Open the files that go with the hosts file. Return the file descriptors of these and of the files that are
-    already open, by their names in the helper's configuration. None means that the helper won't get that file."""
+    """Return the file descriptor of each of the helper's files, by its name in the helper's configuration. None means
+    that the helper won't get that file.
+
+    `hosts_fd` is the hosts file, and `blocked_fd` the record of blocked addresses. The files that are only useful with
+    a hosts file are opened here.
+    """
     watch_fd = removals_fd = names_fd = None
     if hosts_fd is not None:
         watch_fd = _watch_hosts_file(config.pinned.hosts_file)
         removals_fd = open_removals(config.pinned.interface)
-        if blocked_fd is not None:
+        if blocked_fd is not None:  # `open_names_record` requires this
             names_fd = open_names_record(config.pinned, config.key_dir, config.user)
 
     return {

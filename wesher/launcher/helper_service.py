@@ -88,7 +88,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     listener, hosts_fd, netfilter = _take_inherited_fds()
     has_successor = listener is not None  # the service manager will start another helper for its socket
 
-    # The exception: if the unit has lent us CAP_DAC_OVERRIDE to open the hosts file, do that now, and then drop it.
+    # The unit may have given us CAP_DAC_OVERRIDE just for opening the hosts file. In that case, open the file before
+    # the remaining checks, so that the capability can be dropped at once.
     opens_hosts_file_early = _has_lent_capability(user)
     if opens_hosts_file_early:
         if hosts_fd is None:
@@ -228,7 +229,7 @@ def _reuse_or_delete_link(
         return None, node_keys
 
     working_link = links.find_working_link(preflight.routing, pinned)
-    if working_link is None:
+    if working_link is None:  # there is no link of ours with a key and the right port
         node_keys = open_node_keys(pinned, arguments.key_dir, user)
     else:
         wireguard, link_key = working_link
@@ -300,8 +301,11 @@ def _listen(path: str, agent_uid: int) -> socket.socket:
                 raise LaunchError(f"--listen {path} is not a socket; choose another path")
             os.unlink(path)
 
-        # Another user may own the directory and swap the socket for a symbolic link, so the mode is set by bind, and
-        # chown follows no link. Without CAP_CHOWN, only the directory and the uid check keep other users out.
+        # Another user may own the directory, and could replace the new socket with a symbolic link, which chmod would
+        # follow. So the mode is set through the umask during bind, and chown is told not to follow links.
+        #
+        # With CAP_CHOWN, the socket gets mode 600 and is given to the agent. Without it, the agent needs mode 666 to
+        # connect, and only the directory's mode and the helper's uid check keep other users out.
         can_chown = has_capability(CHOWN)
         with umask(0o177 if can_chown else 0o111):
             listener.bind(path)

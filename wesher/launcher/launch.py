@@ -127,9 +127,9 @@ def launch(plan: LaunchPlan) -> NoReturn:
 
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     egress, table_fds = _confine_agent(plan)
-    # When the log process exits, closing `kill_pipe_reader` kills the agent, and closing `table_fds` removes its egress
-    # table. The pipe must be the last argument: an exit releases the last file descriptor first, so the agent dies
-    # while it is still confined.
+    # The log process holds these file descriptors until it exits. The kernel then closes them, the last one first.
+    # Closing `kill_pipe_reader` kills the agent, and closing `table_fds` removes the egress table that confines the
+    # agent. So the pipe must be the last argument, or the agent would briefly run unconfined.
     log_fd = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
 
     block_signals()  # from here on, a signal must not kill us and leave the link behind
@@ -301,9 +301,10 @@ def _update_recorded_name(plan: LaunchPlan) -> None:
 def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
     """Load the egress table, which limits where the agent can connect.
 
-    Return two things: what the table enforces (None if there is no table), and the file descriptors that the log
-    process must keep open. That is the netlink socket that owns the table, if one was opened. The kernel deletes an
-    owned table when its socket closes, and the log process is the one that the agent can't outlive.
+    Return what the table enforces (None if there is no table), and a list of file descriptors for the log process. The
+    list holds the netlink socket that owns the table, if one was opened. The kernel deletes the table when that socket
+    closes. The log process keeps it open because the agent is killed when the log process exits, so the agent never
+    outlives the table.
 
     If an ordinary user starts wesher, agent and helper both run as that user. There is no table then, because it
     couldn't tell the agent from the user's other programs.

@@ -84,6 +84,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         stops_before_helper=is_service and not is_in_container(),
     )
 
+    # The launcher calls this later, as the agent's user. With --metrics, it is wrapped to open that socket too.
     open_sockets = partial(open_gossip_sockets, bind_address.bind, options.cluster_port)
     metrics = options.metrics
     has_address = not no_address_error
@@ -132,7 +133,7 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         is_advertised_addr_automatic=_is_advertised_addr_automatic(options),
         guest_interfaces=bind_address.guest_interfaces,
         allows_direct=not options.no_direct,
-        is_relay=not options.no_relay and bind_address.bind.is_unspecified,
+        is_relay=not options.no_relay and bind_address.bind.is_unspecified,  # a node bound to one address can't relay
         bind_iface=options.bind_iface or "",
         cluster_port=options.cluster_port,
         profile=options.profile,

@@ -67,6 +67,7 @@ class Preflight:
                 cause = FileExistsError(errno.EEXIST, name)  # `wesher check` looks at the cause
                 raise wireguard_go.make_taken_error(name) from cause
             try:
+                # This raises an error if the link is another program's.
                 return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
             except PermissionError:
                 raise LaunchError(f"interface {name} already exists; use sudo to see whether it is wesher's") from None

@@ -220,10 +220,12 @@ def _list_changes(egress: Egress, table: str, flags: TableFlag) -> Iterator[Chan
 def _list_chains(egress: Egress) -> list[Chain]:
     """Return the table's chains, with their rules.
 
-    If the administrator saves the ruleset and loads it later, the copy of this table must not enforce outdated ports.
-    So the names of _JUDGE_CHAIN and _REFUSE_CHAIN end in a space, and each of them has a *twin*: an unused chain that
-    has the same name without the space, and accepts everything. nft drops the space when it saves a ruleset. In the
-    copy, each chain is therefore merged with its twin, whose `accept` comes first.
+    The administrator may save the ruleset and load it later. That creates a copy of this table, which must not enforce
+    outdated ports. Two things make the copy harmless:
+    - The names of _JUDGE_CHAIN and _REFUSE_CHAIN end in a space, which nft drops when it saves a ruleset.
+    - Each of the two has a *twin*: an unused chain that has the same name without the space, and accepts everything.
+    In the copy, a chain and its twin have the same name and are merged. The twin's `accept` comes first, so the real
+    rules are never reached.
     """
     is_agent = nft.match_user(egress.uid)
     tcp_and_udp = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
@@ -261,8 +263,8 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     # What the agent may reach even on this host.
     opens_no_connection = nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN)
     yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
-    # This rule has no verdict. A socket of the agent that sends to WireGuard on loopback becomes a caller, so that
-    # WireGuard can answer it.
+    # This rule only records a caller, and has no verdict. The agent passes relayed packets to WireGuard on loopback
+    # from a socket of its own. That socket becomes a caller, so that WireGuard can answer it.
     yield _record_carrier(egress)
     for port in (egress.cluster_port, DNS_PORT):
         yield nft.match_field(nft.DESTINATION_PORT, port) + permit
@@ -273,7 +275,8 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     yield _match_network(loopback) + is_udp + _match_caller(loopback) + permit
 
     # Refuse the rest of this host, broadcasts and metadata services. Then permit UDP to the remaining callers.
-    yield nft.match_output("lo") + refuse  # IP_PKTINFO gets a packet for any address delivered here
+    # This host is matched by interface, because with IP_PKTINFO the agent can send to any address through loopback.
+    yield nft.match_output("lo") + refuse
     yield nft.match_unless_unicast() + refuse
     for network in METADATA_SERVICES:
         yield _match_network(network) + refuse
@@ -297,10 +300,12 @@ def _may_be_on_this_host(destination: Destination) -> bool:
 def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
     """Yield the rules that record the senders of some incoming packets as *callers*, which the agent may then answer.
 
-    Connection tracking knows them too, but turning it on would change how the whole host behaves under load.
+    Connection tracking could recognise such answers too, but turning it on would change how the whole host behaves
+    under load.
 
-    Packets for WireGuard don't count if they arrive on loopback or through the tunnel. Otherwise the agent could have
-    WireGuard send to a service there, whose answer would make that service a caller.
+    Packets for WireGuard don't count if they arrive on loopback or through the tunnel. A hostile agent could make
+    WireGuard send a packet to a service on this host or in the mesh. If the service answered, it would become a caller,
+    and the agent could then send to it directly.
     """
     usual_ports = egress.cluster_port, egress.wireguard_port
     is_from_unusual_port = b"".join(
@@ -316,7 +321,7 @@ def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
         _match_udp_port(egress.wireguard_port) + is_from_unusual_port + is_from_outside,
         # A message for any WireGuard on this host, such as the operator's own VPN. If the agent's traffic goes through
         # that VPN, the kernel counts the encrypted packets as the agent's, so the VPN's server must be permitted too.
-        # UDP to higher ports is permitted anyway.
+        # Only a server with a low port has to be recorded, because UDP to higher ports is permitted anyway.
         is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_RESPONSE) + is_from_outside,
         is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_DATA) + is_from_outside,
     )
