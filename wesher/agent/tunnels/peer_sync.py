@@ -110,8 +110,9 @@ class PeerSync:
         self._retention = retention
         self._log_limit = LogRateLimit()
 
-        # The names in the hosts file. `wesher join` saves its contacts without metadata, and this host has never had a
-        # tunnel to those, so their names still count as new.
+        # The names in the hosts file. A new name is deferred: it stays out of the file until its first handshake or a
+        # timeout. A saved node's name isn't new, unless the node has no metadata. That marks a contact that `wesher
+        # join` has saved, to which this host has never had a tunnel.
         saved_names = (saved.name for saved in known_nodes.nodes if saved.meta is not None)
         written_names = (peer.name for peer in self.active_peers.values() if not peer.is_name_deferred)
         self._new_names = NewNames((*saved_names, *written_names))
@@ -147,8 +148,8 @@ class PeerSync:
 
     @property
     def problems(self) -> list[str]:
-        """The encoded faults from the last attempt to set the peers and write the hosts file, and for the networks
-        from DHCP or a router that cover peers' addresses."""
+        """The encoded faults: requests that failed in the last sync, trouble with the hosts file, and networks from
+        DHCP or a router that contain a peer's overlay address."""
         faults = []
         for failure in self.failed_requests:
             if failure.op is Op.WRITE_HOSTS:
@@ -352,8 +353,8 @@ class PeerSync:
     def _update_retained_peers(self, now: float) -> None:
         """Set `_retained_peers` to the peers that keep their tunnel although their member isn't live: those in a grace
         period (mesh/retention.py), and those whose tunnel still works (mesh/doubted_peers.py)."""
-        # `_retention` must see the members that are gone. It must also see those that it retains now, in case they are
-        # live again.
+        # Pass `_retention` the members that are gone, so that it can start their grace periods. Also pass the members
+        # that it already retains, so that it notices if one of them is live again.
         members = list(self._node.get_gone())
         for name in self._retention.list_names():
             member = self._node.get_member(name)
@@ -371,11 +372,13 @@ class PeerSync:
         self._retained_peers = () if ownership.is_revoked else admitted_peers  # nobody answers a revoked node
 
     def _update_doubted_peers(self, names_in_grace: Set[str]) -> None:
-        """Set `_doubted` to the peers whose member isn't live but whose tunnel still works, and have those tested.
+        """Set `_doubted` to the peers that gossip says are gone but whose tunnel still works, and test those tunnels.
 
-        This applies to peers with a certificate, which gossip alone must not remove (mesh/doubted_peers.py). The
-        `names_in_grace` are left out, because they keep their tunnel anyway."""
+        Only peers with a certificate qualify, because gossip alone must not remove them (mesh/doubted_peers.py). The
+        `names_in_grace` are skipped, because their grace period keeps their tunnel anyway."""
         pinned = self._local_node.session.pinned
+
+        # To avoid checking every peer, look only at members that have changed, or weren't live at the last sync.
         formerly_retained_names = (peer.name for peer in self._retained_peers)
         candidate_names = {*self._changed_names, *formerly_retained_names, *self._doubted.names}
 
@@ -420,10 +423,12 @@ class PeerSync:
     def _mark_peers(
         self, replaced_peers: Mapping[str, Peer | None], subnets: Mapping[str, int], deferred_names: Set[str]
     ) -> bool:
-        """Bring the two marks of the wanted peers up to date: `Peer.subnets`, for a gateway, and `is_name_deferred`,
-        for a name that stays out of the hosts file for now. Return whether any peer is new, changed or to be reset.
+        """Set two fields ("marks") of the peers in `_wanted`. Return whether any peer is new, changed or to be reset.
 
-        `replaced_peers` has the former peer, or None, for each name that this sync has updated."""
+        replaced_peers    for each name that this sync has updated, the former peer or None
+        subnets           for each gateway's name, the new value of `Peer.subnets`
+        deferred_names    the names that stay out of the hosts file for now, which sets `Peer.is_name_deferred`
+        """
         formerly_marked_names = self._marked_names
         self._marked_names = {*subnets, *deferred_names}
 
@@ -432,7 +437,7 @@ class PeerSync:
             peer = self._wanted.get(name)
             if peer is None:
                 continue
-            former_peer = replaced_peers.get(name, peer)
+            former_peer = replaced_peers.get(name, peer)  # if it wasn't replaced, only its marks can change
 
             subnet_bits = subnets.get(name, 0)
             is_deferred = name in deferred_names
@@ -445,7 +450,7 @@ class PeerSync:
             elif former_peer.is_reset:
                 self._wanted[name] = peer  # keeping the former object would reset the tunnel again
             else:
-                self._wanted[name] = former_peer  # `_list_differences` compares by identity, which is cheap
+                self._wanted[name] = former_peer  # unchanged, and `_list_differences` compares by identity
         return has_news
 
     def _list_underlay_addresses(self) -> set[str]:
@@ -540,8 +545,10 @@ class PeerSync:
         return bool(keys)
 
     def _schedule_first_packets(self, changes: Collection[_Change]) -> None:
-        """Schedule a packet that starts the handshake in each tunnel that is new or has been reset. Urgent tunnels get
-        theirs from the path monitor, and more would make them look busy (mesh/traversal/demand.py)."""
+        """Schedule a packet that starts the handshake in each tunnel that is new or has been reset.
+
+        Skip the tunnels marked as urgent, because the path monitor is about to send a packet into those. A second one
+        would look like a program's traffic (mesh/traversal/demand.py)."""
         former_tunnels = {(old.public_key, old.overlay_addr) for old, _ in changes if old is not None}
         new_peers = []
         reset_peers = []

@@ -136,8 +136,10 @@ class TunnelReporter:
         self._gossip.process_output()
 
     async def build_report(self, name: str, destination: Address | None = None) -> TunnelReport:
-        """Describe how this node reaches the member `name`, which takes up to MAX_DIAL_TIMEOUT_S. During a tunnel
-        test, also send a packet back to it. Raises HelperGone."""
+        """Describe how this node reaches the member `name`, which takes up to MAX_DIAL_TIMEOUT_S. Raises HelperGone.
+
+        A tunnel test asks for several reports in a row. If bytes have arrived from the member since the previous one,
+        also send the member a packet, because our firewall may be dropping its test packets unanswered."""
         member = self._find_member(name)
         is_tcp_open = None
         if member is not None:

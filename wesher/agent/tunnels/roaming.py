@@ -77,7 +77,8 @@ class Roaming:
             overdue_peers = [peer for peer in silent_peers if now >= deadlines[peer.name]]
             self._reopen(overdue_peers)
             waiting_peers = [peer for peer in silent_peers if now < deadlines[peer.name]]
-        self._was_away = False
+
+        self._was_away = False  # the early return skips this, so that the next test still sees the flag
 
     def _choose_patience(self, peer: Peer) -> float:
         """Return how many seconds the peer has to answer."""

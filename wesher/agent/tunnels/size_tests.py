@@ -112,7 +112,8 @@ class SizeTester:
                 task.cancel()
 
     def on_probe(self, probe: SizeProbe, source: Endpoint) -> None:
-        """Record the echo of a probe that this node has sent, or else echo the peer's probe."""
+        """Handle a size probe. If it is the echo of one of ours, record it. If it is the peer's own, echo it, and
+        consider testing the path from this end too."""
         name = self._path_monitor.get_name(source.ip)
         tunnel = None if name is None else self._tunnels.get(name)
         if probe.is_echo:
@@ -122,7 +123,7 @@ class SizeTester:
 
         self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
 
-        # The peer is testing the path, which may be a reason to test it from this end too.
+        # Unless our own test is still running, let the tunnel's watch decide whether to start one.
         if tunnel is None:
             return
         if tunnel.test is not None and not tunnel.test.is_over:
@@ -190,8 +191,8 @@ class SizeTester:
                 tunnel.status = status
                 tunnel.watch.observe(status.tx_bytes, gossip_bytes[tunnel.peer.overlay_addr], self._mtu)
 
-            # Don't test a peer that is set up as relayed while WireGuard sends to another endpoint. Its route still has
-            # the lower MTU of a relayed peer, which would hide that the direct path is narrow.
+            # WireGuard may have moved a relayed peer to a direct endpoint by itself. The peer's route then still has
+            # the lower MTU for relaying, so a test couldn't show that the direct path drops large packets. Skip it.
             has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
             if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
                 due_tests.append(_DueTest(tunnel, status.endpoint))

@@ -35,8 +35,8 @@ class TunnelUsage:
         self._observed_at = monotonic()
 
     def observe(self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus], now: float) -> None:
-        """Update `busy` from a reading of WireGuard's counters, by public key, and keep gossip alert if any tunnel is
-        in use. Only a hidden node needs either."""
+        """Update `busy` from WireGuard's counters, which `statuses` has by public key. If any tunnel is in use, keep
+        gossip from going idle. Only a hidden node (one behind NAT or a firewall) needs either."""
         if not self._node.identity.is_hidden:
             self._gossip.demands = {}
             self._observed_at = now
@@ -51,7 +51,8 @@ class TunnelUsage:
         received_bytes = max((new.rx_bytes - old.rx_bytes for old, new in status_pairs), default=0)
         is_receiving = received_bytes >= MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
         if self.busy or is_receiving or self._is_gateway():
-            self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)  # a large mesh has long gaps between readings
+            # Add the gap between two readings, which is long in a large mesh, so that this lasts until the next one.
+            self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)
 
         self._statuses = statuses
         self._observed_at = now
@@ -63,9 +64,10 @@ class TunnelUsage:
         endpoints_sent_to: Collection[object],
         now: float,
     ) -> None:
-        """Set `busy` to the peers that other programs are sending to. Each peer has a `Demand` in `_gossip.demands`,
-        which tells their traffic from gossip's. `endpoints_sent_to` has the WireGuard endpoint of each tunnel that has
-        sent anything since the last reading."""
+        """Set `busy` to the overlay addresses of the peers that other programs are sending to.
+
+        Each peer has a `Demand` in `_gossip.demands`, which distinguishes such traffic from gossip. `endpoints_sent_to`
+        has the WireGuard endpoint of each tunnel that has sent anything since the last reading."""
         former_demands = self._gossip.demands
         self._gossip.demands = {peer.overlay_addr: former_demands.get(peer.overlay_addr) or Demand() for peer in peers}
         stream_addresses = set(self._gossip.stream_addrs.values())  # of gossip's own TCP connections
@@ -81,8 +83,8 @@ class TunnelUsage:
             if status is None:
                 continue
 
-            # A relayed tunnel's endpoint is the relay's overlay address, so its packets are counted again in the tunnel
-            # to the relay. That second count must not make the relay look busy.
+            # Suppose this peer is our relay to node B. B's endpoint is then this peer's overlay address, and each
+            # packet to B is counted in both tunnels. Such packets must not make this peer look busy.
             has_relayed = address in endpoints_sent_to
             is_busy = demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=has_relayed)
             if is_busy:
