@@ -320,7 +320,7 @@ def restart_without_key() -> None:
         return
 
     key, argv, environment = extracted
-    if key is not None:
+    if key is not None:  # None if the variable was empty or overridden, and only has to leave the environment
         try:
             parse_cluster_key(key)
         except ValueError as error:

@@ -53,11 +53,13 @@ def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bo
         watcher.watch()
         return
 
-    # Mistakes in the settings are collected, and the first is raised at the end, so that one mesh's typo doesn't leave
-    # the others without their rules.
+    # A typo in one mesh's settings must not leave the other meshes without their rules. So collect such mistakes, apply
+    # the rules, and only then raise the first mistake. With --watch, it is raised at once instead.
     mistakes: list[UserError] = []
-    collect_in = None if watch else mistakes  # with --watch, the first mistake is raised at once
-    forwarding = read_forwarding(interface, routes, mistakes=collect_in)
+    if watch:
+        forwarding = read_forwarding(interface, routes, mistakes=None)
+    else:
+        forwarding = read_forwarding(interface, routes, mistakes=mistakes)
 
     if remove:
         forwarding = Forwarding([overlay._replace(subnets=()) for overlay in forwarding.overlays])
@@ -84,8 +86,9 @@ def _remind_to_watch_without_systemd(forwarding: Forwarding) -> None:
 
 def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
     """Yield the lines that say who can now reach what through this host."""
-    has_no_rules = forwarding.is_empty() and not outcome.is_left_on_for_others
-    if has_no_rules and any(is_forwarding(ip_version) for ip_version in VERSIONS):
+    # With nothing to forward, wesher removes its nftables table, unless it has left forwarding on for another program.
+    is_table_removed = forwarding.is_empty() and not outcome.is_left_on_for_others
+    if is_table_removed and any(is_forwarding(ip_version) for ip_version in VERSIONS):
         yield (
             "this host is a router even without wesher, so other nodes can reach its networks; to prevent that, "
             "drop forwarded packets from the overlay interface in the firewall"

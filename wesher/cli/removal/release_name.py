@@ -50,7 +50,8 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
         if _has_tunnel(Name(name), entries):
             _remove_tunnel(daemon, Name(name), hosts_files)
 
-    # In a mesh without an owner, forgetting a node has already removed its name.
+    # `_remove_tunnel` makes the mesh forget the node. In a mesh without an owner, that removes the node's name from the
+    # hosts file too. So read the files again, and release only the entries that remain.
     still_written = {(entry.name, entry.path) for entry in list_written_names(daemon.interface, hosts_files)}
     key_dir = NextBoot.read(daemon).key_dir
     for entry in entries_to_release:
@@ -97,8 +98,9 @@ def _remove_tunnel(daemon: Daemon, name: Name, hosts_files: Collection[str]) -> 
     options = f"--runtime-dir={daemon.runtime_dir}", f"--interface={daemon.interface}"
     result = run_program(sys.executable, "-I", "-m", "wesher", "forget", *options, "--", node)
 
+    # If `forget` has failed, there is nothing to wait for. The loop then merely checks whether the tunnel is gone.
     deadline = time.monotonic()
-    if result.returncode == 0:  # otherwise, there is nothing to wait for
+    if result.returncode == 0:
         deadline += _TUNNEL_REMOVAL_TIMEOUT_S
     while _has_tunnel(name, list_written_names(daemon.interface, hosts_files)):
         if time.monotonic() > deadline:

@@ -199,7 +199,8 @@ def guest_add(
         new_text = add_guest(text_with_link, new_guest)
         guest_link.replace_file_and_apply(old_text, new_text)
         if new_guest.names:
-            # If the name server doesn't answer, the change is undone. Restoring an empty text removes the link.
+            # If the name server doesn't answer, `await_name_server` undoes the change by restoring this text. If there
+            # were no guests before, pass an empty text, which makes it remove the link altogether.
             text_to_restore = old_text if guests else ""
             guest_link.await_name_server(link.address.ip, text_to_restore, new_text)
 
@@ -389,7 +390,7 @@ def describe_guests(guests: Sequence[Guest]) -> list[dict[str, Any]]:
     tunnels = guest_link.read_tunnels()
     entries = []
     for guest in guests:
-        tunnel = tunnels.get(guest.public_key, guest_link.GuestTunnel(None, None))
+        tunnel = tunnels.get(guest.public_key, guest_link.GuestTunnel(endpoint=None, last_handshake_s=None))
         entry = {
             "name": guest.name,
             "address": str(guest.address),

@@ -104,7 +104,8 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     if public_addr is not None:
         contacts.insert(0, TokenContact(answer.name.raw, public_addr.host, public_addr.port))
     for contact in inherited:
-        # We don't know which node a host in --join is. Any node name will do here, because `wesher join` ignores it.
+        # A token's contact must have a node name, but we don't know which node is behind this host. Borrow the first
+        # contact's name as a placeholder, which `wesher join` ignores.
         contacts.append(TokenContact(contacts[0].name, contact.host, contact.port))
 
     invitation = _make_invitation(answer, configured, overlay_net, contacts)

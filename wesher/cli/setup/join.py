@@ -166,7 +166,9 @@ def join(*, target: str | None, unit: str, files: str | None, pod: bool, owner: 
         host = target
 
     try:
-        owners = parse_owners(owner) if owner else ()  # first, because half of a pasted key looks like a HOST
+        # If a space splits a pasted --owner key, its second half arrives as HOST. Parse the key before checking for
+        # HOST, so that the error is about the broken key.
+        owners = parse_owners(owner) if owner else ()
         if owners and (host or files):
             raise click.UsageError("--owner cannot be used with HOST or --files; leave it out")
         if pod and (host or owners):
@@ -222,8 +224,8 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
     try:
         _join_mesh(service, mesh)
     except _ForeignKey:
-        # Only a running daemon can detect that the node key is another node's. The first attempt has left one running,
-        # so the second sees this from the start, and replaces the key.
+        # This host has another node's key, which only a running daemon can detect. The first attempt has started the
+        # daemon. The second attempt finds the fault in the daemon's status, and replaces the key.
         _join_mesh(service, mesh)
 
 
@@ -263,17 +265,19 @@ def _require_access_rules(service: InstalledService, invitation: Invitation) -> 
         return
 
     command = make_set_command(service)
-    naming = f"`{command} node-name={invitation.node_name}`, and then " if invitation.node_name else ""
+    set_name_first = ""
+    if invitation.node_name:  # a mesh file's settings go by the node's name
+        set_name_first = f"`{command} node-name={invitation.node_name}`, and then "
     owners = describe_value(invitation.owners)  # rules can't be set without an owner
     raise CommandError(
-        f"this mesh uses access rules, and this host has none, so nothing was changed; first run {naming}"
+        f"this mesh uses access rules, and this host has none, so nothing was changed; first run {set_name_first}"
         f"`{command} --file mesh.toml` with the mesh file, or `{command} owner={owners} "
         f"allow=none` to accept no connections, or `{command} allow=` to accept all"
     )
 
 
 def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
-    """Take this host through those of the steps at the top of this module that it still needs."""
+    """Carry out the steps at the top of this module, skipping any that this host doesn't need."""
     candidate = _examine_host(service, mesh)
     is_manual = isinstance(service, ManualService)  # if so, only the administrator can restart the daemon
     runs_with_foreign_key = candidate.needs_new_key and candidate.status is not None
@@ -285,14 +289,17 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
 
     becomes_new_node = candidate.needs_new_key or not candidate.is_same_mesh
     if becomes_new_node:
-        # The status and an earlier token's address range belong to the node that this host used to be.
+        # Discard what belongs to the node that this host used to be: its status, and an earlier token's address range.
+        # If the new token has a range, that overrides the empty value.
         candidate = replace(candidate, status=None, variables={"WESHER_ADDRESS_RANGE": "", **candidate.variables})
 
     has_new_contacts = _offers_new_contacts(mesh, candidate)
     has_new_range = False  # whether the token's address range differs from the helper's
     if candidate.signing is not None:  # the token can approve this node
         has_new_range = candidate.signing.is_other_range()
-        is_signed = candidate.signing.sign(candidate.status)  # works only if the daemon runs with the token's settings
+        # Signing succeeds only if a daemon already runs with the token's settings. With a ManualService, that means
+        # the administrator has started it after an earlier join, and all that remains is to wait for a tunnel.
+        is_signed = candidate.signing.sign(candidate.status)
         if is_signed and is_manual:
             _wait_for_tunnel(service, WAIT_S)
             return
@@ -304,7 +311,10 @@ def _set_up_unless_joined(mesh: _Mesh, candidate: _Candidate, *, has_new_contact
     """Check the mesh and this host, write the settings, start the service, and wait for a tunnel.
 
     If the host has already joined and needs no changes, merely report that. If its daemon already runs with the right
-    settings, waiting for a tunnel may be enough. The flags say what the `mesh` offers that the host lacks.
+    settings, waiting for a tunnel may be enough.
+
+    has_new_contacts    whether joining would change the host's WESHER_JOIN
+    has_new_range       whether the token's address range differs from the helper's
     """
     needs_restart = _is_cut_off(mesh, candidate) or has_new_range
     needs_changes = needs_restart or has_new_contacts or candidate.needs_new_key
@@ -398,8 +408,8 @@ def _make_settings_text(candidate: _Candidate) -> str:
 def _wait_for_running_daemon(candidate: _Candidate) -> bool:
     """Wait for the running daemon's first tunnel and return True, or return False if it needs a start or restart.
 
-    A daemon is worth waiting for if it runs under the right name and has found the mesh. One that this command can't
-    restart is also given the first WAIT_S of its uptime to find the mesh.
+    The daemon must run under the right name, and must have found the mesh. There is one exception. This command can't
+    restart a ManualService, so it also waits if such a daemon has saved nodes to try, and is less than WAIT_S old.
     """
     status = candidate.status
     if status is None or status.node.name.raw != candidate.name:
@@ -407,7 +417,7 @@ def _wait_for_running_daemon(candidate: _Candidate) -> bool:
 
     # A daemon that has only just started may need a few more seconds, especially if it has to fall back to TCP.
     wait_s = max(0.0, WAIT_S - status.node.uptime_s)
-    has_found_mesh = status.mesh.size != 1
+    has_found_mesh = status.mesh.size != 1  # the size includes this node
     may_still_find_mesh = wait_s > 0 and bool(candidate.saved_state.nodes)
     is_manual = isinstance(candidate.service, ManualService)
     if has_found_mesh or (may_still_find_mesh and is_manual):
@@ -446,7 +456,7 @@ def _start_service(mesh: _Mesh, candidate: _Candidate, view: MeshView, settings:
         delete_node_key(candidate.service)
         say(f"deleted the node key of another name, so {candidate.name} joins as a new node")
 
-    members = tuple(SavedNode(contact.name.raw, str(contact.addr), None) for contact in view.contacts)
+    members = tuple(SavedNode(contact.name.raw, str(contact.addr), meta=None) for contact in view.contacts)
     candidate.service.start(settings, members, cluster_keys)
 
 
@@ -512,7 +522,8 @@ def _warn_of_closed_ingress(candidate: _Candidate) -> None:
         for text in ingress.find_closed_gossip(settings.parse("cluster-port")):
             warn(text)
 
-    # Any open connection may be the user's login, from a computer that is a node or will become one.
+    # Any open connection may be the user's login, from a computer that is a node or will become one. Without
+    # a hosts-suffix, this host's plain name will resolve to its overlay address there, so the next login uses a tunnel.
     ports_in_use = {client.port for client in list_clients()}
     ports_in_use.discard(settings.parse("cluster-port"))
     for port in sorted(ports_in_use):
@@ -576,10 +587,11 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
     """If this node has found the mesh but awaits approval, print the owner's command and return True."""
     status = service.read_status()
     if status is None or any(problem.fault in _NO_CONTACT for problem in status.problems):
-        return False  # a contact may yet hand this node a certificate that it was given earlier
+        # Too early to tell. The owner may have approved this node already, and a contact would then pass that on.
+        return False
 
     status = complete_remedies(status, service.daemon)
-    # The problem of a missing approval is recognised by the owner's command in its fix.
+    # A problem with a `command` value is a missing approval. The value is the command that the owner must run.
     approval_problems = [problem for problem in status.problems if "command" in problem.values]
     if not approval_problems:
         return False
@@ -604,8 +616,8 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     if not answering:
         return False
 
-    # The daemon holds back its status until the names of the answering peers resolve. The user's next command may rely
-    # on those names.
+    # The user's next command may connect to these peers by name. Reading the status gives the daemon time to write the
+    # names to the hosts file, because the daemon waits for that before it answers.
     status = service.read_status()
     if status is None:
         return False

@@ -108,8 +108,8 @@ def _list_key_remarks(answer: Keys) -> Iterator[str]:
 def _make_key_row(entry: ListedKey, answer: Keys) -> tuple[str, ...]:
     """Return a key's row in `wesher key list`. Go nodes count neither as having nor as using it."""
     nodes_that_rotate = answer.size - len(answer.go_nodes)
-    users = nodes_that_rotate - len(entry.not_using)
-    holders = "?" if entry.unknown else nodes_that_rotate - len(entry.without)
+    using_count = nodes_that_rotate - len(entry.not_using)
+    having_count = "?" if entry.unknown else nodes_that_rotate - len(entry.without)
 
     if entry.epoch is None:
         since = "the start"
@@ -121,8 +121,8 @@ def _make_key_row(entry: ListedKey, answer: Keys) -> tuple[str, ...]:
         entry.fingerprint,
         entry.state.replace("_", " "),
         since,
-        f"[{holders}/{answer.size}]",
-        f"[{users}/{answer.size}]",
+        f"[{having_count}/{answer.size}]",
+        f"[{using_count}/{answer.size}]",
         "-" if entry.seconds_left is None else format_duration(entry.seconds_left),
     )
 

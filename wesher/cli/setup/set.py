@@ -145,6 +145,7 @@ def _change_settings(
         settings = read_settings(find_service(unit), file)
         if mesh is None:
             plan = plan_changes(unit, file, parse_changes(words, settings.variables))
+            # Only a mesh file can tell us that another node must not relay, so assume that they all may.
             _carry_out(unit, file, plan, may_relay=lambda _: True, check=check, force=force)
         else:
             # --check changes nothing, so it may show a plan that would need --open.
@@ -227,7 +228,8 @@ def _carry_out(
 ) -> None:
     """Review the plan, apply it, and print what has changed.
 
-    With `check`, only print the plan, and exit with status 4 if it would change anything.
+    With `check`, only print the plan, and exit with status 4 if it would change anything. `may_relay` takes another
+    node's name, and says whether that node is allowed to be a relay in place of this one.
     """
     lines = list(_describe_changes(plan))
     if not check and _adds_empty_allow(plan):

@@ -30,8 +30,10 @@ class CheckCommand(GroupedCommand):
     """With --unit, an installed service's options are parsed first, followed by those on the command line."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Replace --unit with the unit's options, and this shell's WESHER_ variables, which a service never sees, with
-        the unit's. Raises UsageError if the unit can't be read."""
+        """Parse the arguments. If a service is to be checked, use its options and environment.
+
+        The unit's options take the place of --unit. The unit's WESHER_ variables replace this shell's, which a service
+        never sees. Raises UsageError if the unit can't be read."""
         if ctx.resilient_parsing:  # shell completion doesn't need the service's options
             return super().parse_args(ctx, args)
 
@@ -48,8 +50,9 @@ class CheckCommand(GroupedCommand):
             raise click.UsageError(str(error), ctx) from None
         _replace_wesher_variables(service.variables)
         ctx.obj = service
-        helper_unit = service.helper or service.settings  # without a separate helper, the service runs its own
-        update_setup(service=helper_unit["Id"].removesuffix(".service"))
+        # Both hold systemd's properties of a unit. Without a separate helper unit, the service runs the helper itself.
+        helper_properties = service.helper or service.settings
+        update_setup(service=helper_properties["Id"].removesuffix(".service"))
         return super().parse_args(ctx, [*service.words, *other_args])
 
 

@@ -154,7 +154,7 @@ def _describe_admitted_guests(access_rules: str, daemon: Daemon) -> str:
 def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
     """Return the arguments of wesher-owner with which a second owner can approve this node, or "" if none applies.
 
-    A node needs a second approval to outlast the owner who has approved it.
+    With a second approval, the node stays in the mesh even if the owner who first approved it is removed.
     """
     if not status.node.approved:
         return ""
@@ -201,7 +201,9 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
     for node in status.waiting:
         cells = (str(node.name), str(node.source), format_duration(node.since_s))
         rows.append((URGENCY["alive"], cells))
-    yield from format_ranked_table(_WAITING_COLUMNS, _WAITING_COLUMNS, rows, max_width)
+    yield from format_ranked_table(
+        _WAITING_COLUMNS, by_priority=_WAITING_COLUMNS, ranked_rows=rows, max_width=max_width
+    )
 
     hint = (
         "anyone with the cluster key can ask; to approve a node, get its fingerprint from `wesher join` or `wesher "
@@ -372,8 +374,8 @@ def check_health(daemon: Daemon) -> HealthReport:
     firewall = _check_firewall(daemon, status, examiner, read_ingress, find_unforwarded)
     problems += firewall.problems
 
-    # A mesh needs `--unsigned all` while it is getting its owner. So the agent doesn't report this problem itself,
-    # because `wesher set` undoes any change that causes a new one.
+    # This problem is reported here, not by the agent. A mesh needs `--unsigned all` while it is getting its owner. If
+    # the agent reported that, `wesher set` would see a new problem after making the change, and would undo it.
     if daemon.settings.find("unsigned") == "all":
         update_setup(service=find_helper_service(daemon.interface))
         problems.append(str(Fault.ACCEPTS_UNSIGNED()))
@@ -440,7 +442,9 @@ def _check_firewall(
     elif status.node.hidden:
         warnings += ingress.find_closed_gossip(int(daemon.settings.get_text("cluster-port")))
 
-    if not problems:  # otherwise, it may be this host that drops the peers' answers
+    # A mute peer's tunnel works, but our test packets get no answer. Blame the peer's firewall only if ours has no
+    # problem, because ours could be dropping the answers.
+    if not problems:
         for name in examiner.list_mute_peers():
             warnings.append(str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)))
     return _FirewallReport(problems, warnings, keeps_nodes_out=bool(problems or closed_behind_nat))
@@ -498,16 +502,20 @@ def format_status(
 
     for problem in _list_problems(status):
         yield from _format_problem(f"problem: {problem}", max_width)
-    max_names = None if max_width is None else 8
+    max_names = None if max_width is None else 8  # only a terminal gets shortened lists of refused nodes
     for text in _describe_refusals(status, max_names):
         yield from _format_problem(text, max_width)
 
     if status.routes:
         routes = [_make_route_row(route) for route in status.routes]
-        yield from format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
+        yield from format_ranked_table(
+            _ROUTES_COLUMNS, by_priority=_ROUTES_COLUMNS, ranked_rows=routes, max_width=max_width
+        )
     if status.subnets:
         subnets = [_make_subnet_row(accepted, status) for accepted in status.subnets]
-        yield from format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, subnets, max_width)
+        yield from format_ranked_table(
+            _SUBNETS_COLUMNS, by_priority=_SUBNETS_COLUMNS, ranked_rows=subnets, max_width=max_width
+        )
     yield from _format_peers(status, max_width)
 
 

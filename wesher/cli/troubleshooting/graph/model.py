@@ -95,10 +95,10 @@ class Graph:
         )
 
     def find_partitions(self) -> list[set[Name]]:
-        """Return the groups of nodes that are linked, directly or through others, because one sees the other.
+        """Return the groups of nodes that are linked, directly or through others. Two nodes are linked if either sees
+        the other.
 
-        A node without any link gets no group of its own. All such nodes share one more group, which comes last and
-        may be empty."""
+        The last group is special: it collects all the nodes that have no link at all, and may be empty."""
         group_by_name = {name: {name} for name in self.names}
         for pair in self.pairs():
             is_linked = pair.first_sees_second or pair.second_sees_first
