@@ -127,14 +127,16 @@ class Ingress:
     def judge(
         self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
     ) -> Iterator[tuple[Severity, str]]:
-        """Yield what the firewalls wrongly drop, given this node's access `rules`, with the severity and the fix.
+        """Yield a severity and a message, with the fix, for traffic that this host's firewalls drop but shouldn't.
 
-        `asserted` holds the mesh file's must-allow assertions, whose ports are checked like those of the rules.
-        `is_in_force` says whether the node already filters. If it doesn't, no fix suggests relying on the rules.
+        rules          this node's access rules, which say what should get through
+        asserted       the mesh file's must-allow assertions, whose ports are checked like those of the rules
+        is_in_force    whether the node already enforces `rules`; if not, no fix suggests relying on them
         """
         if self.drops_replies:
             yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
 
+        # The rules that admit someone to this host itself, rather than to a subnet behind it.
         host_rules = [rule for rule in (*rules, *asserted) if rule != NOBODY and rule.destination is None]
         if rules and not host_rules:  # no node is meant to reach this host
             return

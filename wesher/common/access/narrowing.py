@@ -25,8 +25,8 @@ _ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes")
 def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
     """Return whether going from the `old` settings to the `new` ones does nothing but take access away.
 
-    Dropping an accepted subnet does more than that, because this node's own packets for it would then take another
-    route. The guests' network is the exception. Raises ValueError if a setting is invalid.
+    Dropping an accepted subnet counts as more than that, because this node's own packets for the subnet would then take
+    another route. Only a subnet that contains guests may be dropped. Raises ValueError if a setting is invalid.
     """
     for name, option in SETTABLE.items():
         if name not in _ACCESS_SETTINGS and old.get(option.env_var, "") != new.get(option.env_var, ""):
@@ -57,7 +57,8 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
     wanted_guests = set(_read(wanted, "guests"))
     guests = [guest for guest in _read(present, "guests") if guest in wanted_guests]
 
-    # Keep a route that overlaps a wanted one. It merely changes its size, and the remaining guests still need it.
+    # Keep each present route that overlaps a wanted one. Such a route is being resized rather than removed, and the
+    # remaining guests still need it.
     routes = [route for route in _read(present, "routes") if _overlaps(route.network, _read(wanted, "routes"))]
 
     # Keep every accepted subnet, except a guests' network that is no longer wanted; `only_closes` says why.
@@ -87,6 +88,7 @@ def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[An
     usable_rules = [rule for rule in common_rules if rule.destination is None or _is_routed(rule.destination, routes)]
     starts_filtering = not present_rules
     loses_subnet = len(usable_rules) < len(common_rules)
+    # Change `allow` only if that takes some access away.
     if starts_filtering or loses_subnet or _allows_more(present_rules, than=common_rules):
         return {SETTABLE["allow"].env_var: describe_value(tuple(usable_rules)) or NO_RULES}
     return {}

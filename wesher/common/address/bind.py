@@ -140,10 +140,10 @@ def _rank(
         wants_private and not is_private(entry.address),
         entry.interface in vpns,
         entry.interface != default_iface,
-        entry.address.version,  # some nodes have no IPv6
+        entry.address.version,  # 4 sorts before 6, which some nodes lack
         entry.address not in default_route_sources,
         entry.prefix == entry.address.max_prefixlen,  # may be a service address that moves between hosts
-        is_private(entry.address),
+        is_private(entry.address),  # if all else is equal, prefer a public address
     )
 
 

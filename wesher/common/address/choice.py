@@ -119,8 +119,8 @@ def _replace_unreached(
             return reached
         return new_source
 
-    # No member has reached this host at any address. Some members have no IPv6, so keep an IPv4 address if the new
-    # source is an IPv6 address on a live member's link.
+    # No member has reached this host at any address, so switch to the new source. The exception is a switch from IPv4
+    # to an IPv6 address on a live member's link, because some members have no IPv6.
     is_switch_to_ipv6 = advertised.version == 4 and new_source.version == 6
     if is_switch_to_ipv6 and any(is_same_link(new_source, member.ip) for member in live):
         return None
@@ -173,8 +173,9 @@ def find_best_source(
 ) -> Address | None:
     """Return the best of the `candidates` from which this host sends to members, or None if it uses none of them.
 
-    The `groups` of members are tried in order, and the first to which the host sends from a candidate decides.
-    `version` is the preferred IP version."""
+    For each member in the first of the `groups`, `find_source` says from which address this host would send to it. If
+    any of those addresses is a candidate, the best one is returned. Otherwise, the next group is tried. `version` is
+    the preferred IP version."""
     for group in groups:
         counts = _count_routes(group, find_source, candidates)
         if counts:

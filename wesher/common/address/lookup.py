@@ -34,7 +34,8 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
 
     last_address = encode_address(ip_address(saved.local_node.gossip_addr))
 
-    # An address that counts as reached, with no members to consider, is only replaced if it is no longer usable.
+    # Ask whether the last address is still usable. Claiming that it is reached, and passing no members, leaves
+    # `find_better_address` no other reason to replace it.
     current = CurrentAddress(make_endpoint(last_address, 0).ip, is_reached=True)
     if find_better_address(config, interfaces, current, live=(), remembered=()) is not None:
         return None
@@ -51,8 +52,9 @@ def choose_advertised_address(
     guess = CurrentAddress(make_endpoint(config.advertised_addr, 0).ip)
     nodes = saved.nodes
     if saved.local_node is not None and saved.local_node.translated_addr:
-        # In the last run, NAT translated a public address to this host. The node still answers there, so the members
-        # would refuse another address. Consider only contacts and members with the public address's IP version.
+        # In the last run, the members reached this node at a public address that NAT translated. The node still answers
+        # at that address, so the members would refuse a different one. To stay with that address's IP version, ignore
+        # the contacts and members that have the other version.
         version = ip_address(saved.local_node.translated_addr).version
         contacts = [contact for contact in contacts if contact.ip.version == version]
         nodes = tuple(node for node in nodes if ip_address(node.gossip_addr).version == version)
@@ -79,7 +81,9 @@ def find_better_address(
         host_addresses, default_sources, config.bind_iface or None, wants_private=is_private(advertised)
     )
 
-    if config.bind_iface:  # rebinding takes a restart, so a brief loss of IPv4 doesn't justify switching to IPv6
+    if config.bind_iface:
+        # With --bind-iface, changing the address takes a restart. So keep the current address while it is usable, and
+        # never change the IP version: a brief loss of IPv4 doesn't justify switching to IPv6.
         usable = [entry for entry in usable if entry.address.version == advertised.version]
         if any(entry.address == advertised for entry in usable):
             return None

@@ -48,8 +48,10 @@ def _list_candidates(
 ) -> Iterator[Certificate]:
     """Yield the saved certificates for `public_key`, without checking any signature.
 
-    Either an owner or a token may have signed a certificate. So each is first yielded alone, and later once more for
-    each saved token that covers it. `token_names` holds the node names that a token may approve, or is None for all."""
+    Either an owner or a token may have signed a certificate, and the caller must try both. So first yield each
+    certificate as if an owner had signed it. Then yield it again, chained to each saved token that covers it.
+
+    `token_names` holds the node names that a token may approve. None means that a token may approve any name."""
     certificates = []
     tokens = []
     for signed in dict.fromkeys(saved):  # without duplicates

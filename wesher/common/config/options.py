@@ -531,7 +531,8 @@ def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
     if not rules:
         rules = (NOBODY,)
 
-    # A rule's names share one nftables set, which is empty for a moment when it changes. So only combine if we must.
+    # Combine rules only if there are too many. All the names in a rule share one nftables set, which is empty for a
+    # moment when it changes. In a combined rule, a change for one name would thus briefly lock out the others too.
     if len(rules) > MAX_ACCESS_RULES:
         rules = _combine_rules(rules)
 

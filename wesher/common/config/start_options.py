@@ -212,7 +212,7 @@ def _check_names_are_authenticated(options: StartOptions) -> None:
     if options.unsigned and not options.owner:
         raise ValueError("--unsigned requires --owner; set both or neither")
 
-    are_all_unsigned = "" in options.unsigned  # see `parse_unsigned`
+    are_all_unsigned = "" in options.unsigned  # `parse_unsigned` turns `all` into the empty name
     if options.allow and not options.owner:
         raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/guides/owner.md")
     if options.allow and are_all_unsigned:

@@ -125,8 +125,9 @@ def find_default_route_sources() -> list[Address]:
 def is_of_this_host(address: Address) -> bool:
     """Return whether this host has the address, even with `ip_nonlocal_bind` set. If in doubt, return True.
 
-    Packets to one of our IPv6 addresses always come from that address. Packets to a secondary IPv4 address come from
-    the primary one, so for IPv4 we ask whether a socket may send from the address.
+    For IPv6, ask the kernel which source it would use for a packet to the address. If the address is ours, the answer
+    is the address itself. That fails for IPv4, where the answer for a secondary address is the primary one. So for
+    IPv4, ask whether a socket may send from the address. No packet is actually sent.
     """
     if isinstance(address, IPv6Address):
         return find_source_address(address) == address

@@ -112,8 +112,10 @@ def _stage(
     durable: bool = True,
     locked: bool = False,
 ) -> Iterator[None]:
-    """Write the file `temporary`, for the block to rename or link, and remove that name again when the block exits. If
-    `locked` is set and the block succeeds, the file stays open and locked instead, and nothing is removed."""
+    """Write the file `temporary`, and let the `with` block rename or link it to its final name.
+
+    Afterwards, close the file, and remove the temporary name if it still exists. But if `locked` is set and the block
+    succeeds, do neither, so that the file stays open and locked."""
     _remove_if_present(temporary)  # left by a killed process, perhaps another user's
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
 

@@ -384,7 +384,7 @@ def _serve_until_exit(pid: int, connection: socket.socket, interrupt_read_fd: in
 
 def _serve(connection: socket.socket) -> None:
     """Answer the reader's requests until it exits, or asks for a function that doesn't exist. A request is the number
-    of a delegated function, followed by its argument, the record."""
+    of a delegated function, followed by the bytes to pass to that function (the `record`)."""
     offered = list(_delegated)
     with suppress(OSError, IndexError):  # the reader is gone, or has sent a number that is not in `offered`
         while request := connection.recv(_FUNCTION_NUMBER_BYTES + _MAX_RECORD_BYTES):

@@ -226,9 +226,13 @@ def resolve_helper_service_users(
 ) -> tuple[Credentials, Credentials]:
     """Return the users of agent and helper, for a helper that is a service of its own.
 
-    `text`, the value of --user, names both. But `agent_uid`, if set, overrides the agent's name, and unless the helper
-    `can_change_user` (has CAP_SETUID), it stays the current user. A name that isn't needed isn't looked up, because
-    that user may exist only in another container. Raises BadUsers if a needed name is unusable.
+    `text` is the value of --user, and names both users. Either name can be overridden:
+
+    - If `agent_uid` is set, that is the agent's user.
+    - If the helper lacks CAP_SETUID (`can_change_user` is False), it stays the current user.
+
+    An overridden name isn't looked up, because that user may exist only in another container. Raises BadUsers if a name
+    that is looked up is unusable.
     """
     if agent_uid is None and can_change_user:
         return resolve_users(text)

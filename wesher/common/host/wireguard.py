@@ -107,7 +107,7 @@ def _parse_section(section: bytes, /) -> PeerStatus:
     if len(public_key) != 32:
         raise ValueError("the public key has the wrong length")
 
-    # An endpoint looks like 192.0.2.1:51820 or [fe80::1%eth0]:51820.
+    # An endpoint looks like 192.0.2.1:51820 or [fe80::1%eth0]:51820. A missing one gives an empty host and port 0.
     host, _, port = fields.get("endpoint", _NO_ENDPOINT).rpartition(":")
     endpoint = None
     if host:
