@@ -96,7 +96,7 @@ def replace_file_and_apply(before: str, after: str) -> None:
     save_file(after)
     try:
         _update_firewall()
-        _update_link()
+        _start_or_sync_link()
     except UserError:
         save_file(before)
         with suppress(UserError):
@@ -115,27 +115,45 @@ def enforce(before: str, after: str) -> Sequence[str]:
     """
     link = read_link(after)
     wanted_peers = _list_peers(after)
+    # Disconnect the peers that are no longer wanted, or whose address changes.
     stale_keys = {key for key, addresses in read_routed_peers().items() if wanted_peers.get(key) != addresses}
     disconnect(stale_keys)
 
-    # Stop the link if its key, address or port changes, or may have changed. It is started again below.
+    # Stop the link if its key, address or port changes, or if there is no old file to tell. It is started again below.
     if is_up() and (not before or read_link(before) != link):
         save_file(before or after)  # wg-quick can't stop a link without a file
         _stop_link()
 
     save_file(after)
-    outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))
+    warnings = _apply_forwarding()  # the link must never come up without its firewall rules
     if not is_up():
-        _update_link()
-        # Apply the plan again, because its fail-closed routes (gateway/interlock.py) need the link to be up.
-        outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))
-    upkeep.warn_and_start_services(upkeep.Outcome(warnings=()))  # print no warnings, since we return them instead
+        _start_or_sync_link()
+        # Some routes can only be added now that the link is up. They cut the guests off if the firewall rules are ever
+        # deleted (gateway/interlock.py).
+        warnings = _apply_forwarding()
+    _start_gateway_services()
 
     _add_missing_peers(wanted_peers)
     needs_name_server = any(guest.names for guest in read_guests(after))
     if needs_name_server and not _await_names(link.address.ip):
         raise CommandError(f"the guests' name server is not responding; see: {_describe_names_log()}")
-    return outcome.warnings
+    return warnings
+
+
+def _apply_forwarding() -> Sequence[str]:
+    """Set up the firewall rules and routes for the subnets and guests in this host's files, and return the warnings.
+
+    A mesh with invalid settings causes no error, and keeps the subnets that it has now.
+    """
+    ignored_mistakes: list[UserError] = []
+    forwarding = read_forwarding(interface=None, routes=None, mistakes=ignored_mistakes)
+    return upkeep.apply(forwarding).warnings
+
+
+def _start_gateway_services() -> None:
+    """Start the watcher of the forwarding rules and the guests' name server, where needed. This prints no warnings."""
+    nothing_to_warn_about = upkeep.Outcome()
+    upkeep.warn_and_start_services(nothing_to_warn_about)
 
 
 def _add_missing_peers(wanted_peers: Mapping[str, str]) -> None:
@@ -235,8 +253,8 @@ def make_dormant(text: str) -> None:
     or the firewall can't be changed."""
     _stop_link()
     save_file(remove_all_peers(text))
-    # The outcome is ignored, because its warning that the guests' network has no route is expected.
-    upkeep.apply(read_forwarding(None, None, mistakes=[]))
+    # The warnings are ignored, because it is expected that the guests' network now has no route.
+    _apply_forwarding()
 
 
 def is_dormant(text: str) -> bool:
@@ -315,11 +333,11 @@ def save_file(text: str) -> None:
 
 def _update_firewall() -> None:
     """Apply the configured forwarding, print any warnings, and start the services, as `wesher gateway` does."""
-    outcome = upkeep.apply(read_forwarding(None, None))
+    outcome = upkeep.apply(read_forwarding(interface=None, routes=None))
     upkeep.warn_and_start_services(outcome)
 
 
-def _update_link() -> None:
+def _start_or_sync_link() -> None:
     """Enable and start the link or, if it is up, sync its peers with the file without interrupting other guests."""
     if is_up():
         configuration = _run("wg-quick", "strip", GUESTS_INTERFACE)
@@ -446,7 +464,7 @@ def _find_forwarding_problems() -> Iterator[str]:
     if applied_plan is not None and adopt_running_rules(applied_plan) != applied_plan:
         yield "this node's current access rules don't apply to its guests yet; run: sudo wesher gateway"
 
-    plan = read_forwarding(None, None)
+    plan = read_forwarding(interface=None, routes=None)
     exits = read_plan_exits(plan)
     # Without the subnets, only the guests' own traffic is judged.
     overlays = [overlay._replace(subnets=()) for overlay in plan.overlays]
@@ -497,7 +515,9 @@ def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] 
     """Return the public IPv4 addresses of this node and of `host`, the endpoint that the guests connect to.
 
     Guests who use this node as their exit must not reach these addresses: they may be a router's, which shows its
-    settings to whoever asks from the inside. The worst that a lying agent can do is keep its own address off the list.
+    settings to whoever asks from the inside.
+
+    This node's address comes from the agent. The worst that a hostile agent can do is keep that address off the list.
     If the agent or the resolver doesn't answer, the addresses that were listed before, `former`, are included.
     """
     addresses: set[Address] = set()
