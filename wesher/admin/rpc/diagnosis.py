@@ -57,6 +57,8 @@ def examine_route(unit: str, request: ExamineRoute) -> Steps:
     if not steps:
         steps = {"subnet": broken(Fault.NO_SUBNET(name=request.address))}
 
+    # Name the gateway. That is this node if it advertises the subnet, or else the node from which it accepts the
+    # subnet.
     if any(request.address in route.subnet for route in status.routes):
         return _report(steps, status.node.name)
     for accepted in status.subnets:

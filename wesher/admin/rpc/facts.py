@@ -172,7 +172,7 @@ def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tupl
         token_key=read_token_key(member) or None,
         signer=_find_signer(member, owners, net),
         subnets=member.subnets,
-        is_hidden=member.is_hidden if member.gossip_addr else None,
+        is_hidden=member.is_hidden if member.gossip_addr else None,  # unknown without a gossip address
         path=peer.path if peer else None,
         path_reason=peer.path_reason if peer else None,
         relay=peer.relay if peer else None,

@@ -232,7 +232,7 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
             return Done()
 
         if belongs_to_other_mesh:
-            guest_link.require_unclaimed(text)  # passes if that mesh has stopped using the link
+            guest_link.require_unclaimed(text)  # we may only take the link over if that mesh has stopped using it
         _check_request(request, instance)
         guest_link.require_programs()
         _check_expiry_support(request)
@@ -338,8 +338,9 @@ def _check_guests(guests: Sequence[protocol.Guest], net: Network, retired: Retir
     """Check that each guest has a valid name, key and address in `net`, none of which is retired or used twice."""
     retired_identifiers = {*retired.keys, *retired.addresses}
 
-    # Each guest adds its name, key and address to this set.
-    taken: set[object] = {net[0], net[1], net[-1]}  # the network's address, this node's, and the broadcast address
+    # The names, keys and addresses that are in use. At first, those are the network's own address, this node's, and the
+    # broadcast address.
+    used_identifiers: set[object] = {net[0], net[1], net[-1]}
     for guest in guests:
         identifiers = {check_guest_name(guest.name.raw), guest.public_key, guest.address}
         if identifiers & retired_identifiers:
@@ -347,13 +348,13 @@ def _check_guests(guests: Sequence[protocol.Guest], net: Network, retired: Retir
 
         has_key = guest.public_key is not None and any(guest.public_key)  # all zeros isn't a key
         has_address = guest.address is not None and guest.address in net
-        is_duplicate = bool(identifiers & taken)
+        is_duplicate = bool(identifiers & used_identifiers)
         if is_duplicate or not has_key or not has_address:
             raise CommandError(f"{guest.name} needs a name, a key and an address in {net} of its own")
 
         if any(network.version != net.version for network in guest.reach):
             raise CommandError(f"{guest.name} can only reach IPv4 networks")
-        taken |= identifiers
+        used_identifiers |= identifiers
 
 
 def _check_expiry_support(request: ServeGuests) -> None:
@@ -420,8 +421,8 @@ def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network)
     link = read_link(text)
     present_claim = read_claim(text)
 
-    # Guests connect to `claim.port`, which a router may be forwarding to another listening port (`link.port`). So the
-    # listening port only changes along with the claim.
+    # Guests connect to `claim.port`, while the link listens on `link.port`. The two may differ on purpose, because a
+    # router may forward one to the other. So keep the listening port unless the claim changes.
     is_claim_changed = present_claim is not None and present_claim != claim
     port = claim.port if is_claim_changed else link.port
 

@@ -136,7 +136,7 @@ def prepare(unit: str, request: PrepareIdentity) -> NewKeys:
 def begin(unit: str, request: ChangeIdentity) -> Trying:
     """Start the trial of a new name or address in the background. Raises CommandError if it can't begin."""
     file = SettingsFile.of_service(unit)
-    with file.locked(on_wait=lambda: None):
+    with file.locked(on_wait=lambda: None):  # wait for the lock silently
         undo_abandoned_trial(unit, file, report=lambda _: None)
         settings = _read_settings(unit, file)
         daemon = get_daemon(settings)
@@ -207,7 +207,7 @@ def _accept_signatures(file: SettingsFile, options: StartOptions, old: Identity,
     public_key, gossip_key = _derive_public_keys(private_key)
 
     mismatch = "the signatures do not fit this node, which another command may have changed; try again"
-    if not request.address:  # a certificate always has one
+    if not request.address:  # the owner cannot have signed a certificate without an address
         raise CommandError(mismatch)
 
     expected = [
@@ -238,9 +238,9 @@ def _encode_base64(data: bytes) -> str:
 def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
     """Call `run` in a child that outlives the login, and shares the caller's lock.
 
-    The child waits until this process has exited. Unless `run` succeeds, it leaves the reason in a file for `report`.
+    The child waits until this process has exited. If `run` fails, the reason is left in a file, for `report` to read.
     """
-    # This text stays if the child is killed.
+    # Write a reason in advance, in case the child is killed. Otherwise the child replaces or deletes it.
     write_file(_locate_failure(file), b"the change was interrupted, and the previous settings are back", durable=False)
     ignore_signals()
     parent = os.getpid()
@@ -255,7 +255,7 @@ def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
 
         while os.getppid() == parent:
             time.sleep(_POLL_INTERVAL_S)
-        time.sleep(_HANDOVER_S)
+        time.sleep(_HANDOVER_S)  # let the parent's answer reach the owner before `run` takes the tunnels down
 
         run()
         os.unlink(_locate_failure(file))
@@ -293,15 +293,16 @@ def _await_owner(file: SettingsFile) -> bool:
 def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
     """Answer the owner's poll with this node's identity, or with Trying as long as a change is under way.
 
-    A poll that `confirms` also deletes the flag of `_await_owner`, which tells the trial that the owner can log in.
+    During a trial, `_await_owner` creates a flag file and waits for it to disappear. A poll that `confirms` deletes
+    that file, and so tells the trial that the owner can still log in.
     """
     file = SettingsFile.of_service(unit)
     if request.confirms:
         with suppress(FileNotFoundError):
             os.unlink(_locate_waiting_flag(file))
 
-    # Don't take the lock during a trial. If the trial's process has died, the next start of the service must roll the
-    # trial back, and it only does so if the lock is free.
+    # Check for a trial before taking the lock. If the trial's process has died, the next start of the service must roll
+    # the trial back. That start would skip the rollback if this poll happened to hold the lock.
     if file.is_on_trial:
         return Trying()
     with suppress(BlockingIOError), file.locked(on_wait=None):
@@ -313,8 +314,8 @@ def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
 def _describe_current_identity(unit: str, file: SettingsFile) -> protocol.Identity:
     """Return the identity that this node has outside a trial. The caller must hold the lock.
 
-    In a mesh with an owner, this first has the agent revoke the key that the last trial has discarded, be it the old
-    or the new one. Whoever gets this answer may count on that revocation being under way.
+    In a mesh with an owner, a trial leaves one key unused: the old one if it succeeded, or the new one if it was rolled
+    back. This first has the agent revoke that key, so whoever gets the answer knows that the revocation is under way.
     """
     settings = _read_settings(unit, file)
     node = get_daemon(settings).get(NodeStatus).node
@@ -322,7 +323,8 @@ def _describe_current_identity(unit: str, file: SettingsFile) -> protocol.Identi
     public_key = None
     if settings.get_text("owner"):
         retire_loser(file)
-        # Read the key from disk instead of trusting the agent: wesher-owner revokes whichever key isn't reported here.
+        # Read the key from disk instead of trusting the agent. Of the old and the new key, wesher-owner revokes the one
+        # that isn't reported here.
         public_key = read_public_key(settings.get_text("key-dir"), settings.get_text("interface"))
 
     failure = read_text(_locate_failure(file))
