@@ -72,7 +72,7 @@ def _replace_files(directory: str, key: str, values_by_file: Mapping[str, Mappin
             path = f"{directory}/{name}"
             old_text = read_text(path)
             check_owner(path, read_variables(old_text).get("WESHER_OWNER", ""), values["WESHER_OWNER"])
-            new_text = merge_settings(path, old_text, values, {})
+            new_text = merge_settings(path, old_text, values, others={})
             replacements.append(stack.enter_context(prepare_file(path, new_text)))
 
         for replace in replacements:

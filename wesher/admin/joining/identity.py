@@ -119,7 +119,8 @@ def choose_node(
     name = configured_name or os.uname().nodename
 
     if not has_joined:
-        # A key may be left over, as from a disk image. If it is known to belong to another name, replace it.
+        # The host may already have a node key, for example from a disk image. If that key is recorded as belonging to
+        # another name, the host needs a new one.
         recorded_name = read_recorded_name(service.unit.options.get_text("key-dir"), service.interface)
         is_key_for_other_name = bool(recorded_name) and recorded_name != name
         return NodeChoice(name, needs_new_key=is_key_for_other_name)

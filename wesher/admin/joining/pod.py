@@ -102,6 +102,8 @@ def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeSta
     Raises UserError unless the node has started, is signed and has a tunnel within WAIT_S. Raises ValueError for an
     invalid setting.
     """
+    # A pod has no systemd unit and no settings file. The code below expects a service, so describe one that consists of
+    # nothing but the environment.
     unit = Service(words=(), variables=environment, settings={}, helper=None)
     pod = InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
     signing = SelfSigning.of(pod, _settle_owners(invitation, environment))

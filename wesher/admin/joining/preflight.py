@@ -97,8 +97,10 @@ def has_held_key(saved: SavedState, key: bytes) -> bool:
 def is_partitioned(service: InstalledService, status: NodeStatus, contacts: MeshContacts, key: bytes) -> bool:
     """Return whether this node and its live peers are cut off from the contacts' part of the mesh.
 
-    That is so if some contacts answer a query, but none of those is a live peer. It happens when neighbours lose their
-    server and still have each other. A node without live peers gets False.
+    For example, two nodes in one LAN may lose their only public node, and still see each other as alive. The sign is
+    that some contacts answer a query, but none of them is a live peer of this node.
+
+    Return False if this node has no live peers, or if the query fails.
     """
     live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
     if not live:

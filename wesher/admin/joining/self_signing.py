@@ -128,10 +128,11 @@ class SelfSigning:
         return self.service.daemon.settings.find("address-range") != str(self.grant.addresses)
 
     def sign(self, status: NodeStatus | None) -> bool:
-        """Give the daemon its certificates if it is ready for them, and return whether it was.
+        """Sign this node's certificates with the token, send them to the agent, and return True.
 
-        It is ready if it has answered with a `status`, and its helper's mesh, node name and address range all fit the
-        token. Raises UserError if the token is revoked, or the agent doesn't accept the certificates.
+        Return False without signing if the agent hasn't answered (`status` is None), or if the helper's mesh, node name
+        or address range doesn't fit the token. Raises UserError if the token is revoked, or the agent doesn't accept
+        the certificates.
         """
         daemon = self.service.daemon
         grant = self.grant
