@@ -147,10 +147,11 @@ def _rate_contact(
 
     fault = find_contact_fault(name, best, (gossip_port, wireguard_port), get_port_advice)
     if fault:
-        # False means that the contact has tried to connect back to this node and failed. A Go node leaves it at None.
+        # This node is behind NAT or a firewall if the contact has tried to connect back to it and failed. A Go node
+        # doesn't try, and leaves the field at None.
         is_hidden = best.is_own_ip_reached is False
         if fault.fault is Fault.UDP_CLOSED and is_hidden:
-            fault = Fault.ONLY_TCP(**fault.values)
+            fault = Fault.ONLY_TCP(**fault.values)  # such a node can fall back on TCP
         return warning(f"{name}: {fault}")
 
     is_udp_tested = best.is_udp_answered is not None
@@ -328,7 +329,8 @@ def check_overlay(start: PlannedStart) -> CheckOutput:
     with closing(Preflight(pinned)) as preflight:
         overlap = preflight.check_overlay()
 
-    # A name yields a series of addresses, and the state file remembers which of them this node has claimed.
+    # A series of addresses is derived from the node's name, and `attempt` is an index into that series. Use the one
+    # that the state file records for this node, or else the first.
     attempt = 0
     claim = start.known_state.get_local_node(pinned.node_name)
     if claim is not None and claim.attempt <= MAX_ATTEMPT:

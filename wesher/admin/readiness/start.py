@@ -281,8 +281,8 @@ def plan_start(options: StartOptions) -> PlannedStart:
     options contradict each other."""
     components = _find_components(options)
     if Component.HELPER in components:
-        # An agent alone would refuse the helper's options on its command line. Here they are meant for the helper,
-        # which is checked too, so hide that they came from the command line.
+        # An agent with a separate helper refuses the helper's options on its command line. But this check covers the
+        # helper too, so those options are welcome. Emptying `command_line_names` skips that one refusal.
         check_option_conflicts(replace(options, command_line_names=()))
     else:
         check_option_conflicts(options)
