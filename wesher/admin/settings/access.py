@@ -52,9 +52,10 @@ def leave_out_former_guests(
         if not covers(new_nets, client.address):
             return False
 
-        # The client's network only becomes a guest network now. If it is connected to the overlay address, this is a
-        # socket left by a guest that was dropped long ago. Otherwise it may be an ordinary host, which must stay in
-        # the list, because the new network would hide it.
+        # The client's address is in a network that the new settings are about to give to guests. If the client is
+        # connected to this node's overlay address, it is just a socket left by a guest that was removed long ago.
+        # Otherwise it may be an ordinary host with the same addresses. Such a host must stay in the list, because the
+        # route to the new guest network could cut it off.
         return client.local == overlay_addr
 
     return [client for client in clients if not is_former_guest(client)]

@@ -94,6 +94,7 @@ def describe_restart(
         for line in read_messages(name, "warning", began):
             logged_warnings.append(f"{name} has logged a warning: {line}")
 
+    # The forwarding rules depend on the advertised subnets and, if this node has guests, on the access rules.
     affects_forwarding = "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE))
     return Outcome(text, [*logged_warnings, *warnings], affects_forwarding=affects_forwarding)
 
@@ -142,7 +143,7 @@ def _restart_on_trial(
         return identity_trial.before.observation.has_tunnel
 
     before = observe_baseline(daemon, clients, guest_nets)
-    witnesses = find_witnesses(daemon)
+    witnesses = find_witnesses(daemon)  # the nodes that answer now, and must still answer after the change
     trial = Trial(unit, file, daemon, clients, before, witnesses, guest_nets)
     trial.run(plan.text, other_units, mtu_to_test)
     return before.has_tunnel
@@ -182,7 +183,8 @@ def _plan_identity_change(
 
     before = Baseline.take(daemon, clients)
     has_namesake = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
-    # After a successful trial, the mesh forgets the record's old name. That must not hit another node that shares it.
+    # After a successful trial, the mesh is told to forget the old name in the record. If another node has that name
+    # too, the mesh must not forget it, so record the new name in its place.
     recorded_old_name = new_name if has_namesake else former_name
     record = prepare_record(file, old, Identity(recorded_old_name), Identity(new_name))
     return IdentityTrial(unit, file, daemon, before, record)
