@@ -52,7 +52,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
             if not go_files:
                 _provide_wireguard(start=True)
             elif take_over:
-                _provide_wireguard(start=False)  # the Go wesher may still have the link
+                _provide_wireguard(start=False)  # wireguard-go can't start while the Go wesher has the interface
 
         if not is_packaged:
             layout.remove_old_releases()
@@ -123,7 +123,7 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
     go_files = run_take_over(release, "--list")
     if take_over:
         run_take_over(release, "--check")
-    elif go_files and not package:  # a package has done its own checks, and is already unpacked by now
+    elif go_files and not package:  # a package isn't refused here: it has done its own checks, and is already unpacked
         raise UserError(
             f"another wesher is installed ({' '.join(go_files)}); if it is the Go program, add --take-over to replace "
             "it and stay in its mesh"

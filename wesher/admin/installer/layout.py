@@ -53,8 +53,10 @@ def lock() -> Iterator[None]:
 def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable[[], None]]:
     """Write the release's files under temporary names, and yield a function that makes it the installed version.
 
-    That function needs no free space, so a full disk leaves the previous version as it was. A package's files are
-    left alone, unless `is_trial`: then they are replaced until `return_files_to_package` is called. Raises OSError.
+    Only the preparation needs free space, so a full disk leaves the previous version as it was. Raises OSError.
+
+    If wesher is installed as a package, nothing is written unless `is_trial`. A trial replaces the package's files
+    until `return_files_to_package` is called.
     """
     if get_package_format() and not is_trial:
         yield lambda: None  # the package manager has done it all

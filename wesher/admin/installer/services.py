@@ -71,8 +71,9 @@ def _find_pythons() -> dict[str, _Python]:
         if match := python_path.fullmatch(program):
             pythons[unit] = _Python(release=match[1], program=program)
         elif not program and pid != "0" and _AGENT.fullmatch(unit):
-            # A hostile agent can hide its program by exiting only its main thread. It then counts as an outdated
-            # process of the current release.
+            # The agent is running, but /proc shows no program for it. A hostile agent can cause that by exiting only
+            # its main thread. List it anyway, under the current release. Its empty `program` makes `find_outdated`
+            # report it, so that it gets restarted.
             pythons[unit] = _Python(release=os.path.realpath(CURRENT), program="")
     return pythons
 
@@ -161,8 +162,8 @@ def stop_everything() -> None:
     if os.path.isdir("/run/wesher.gateway"):
         _run_wesher("gateway", "--remove")
 
-    # Leaving a mesh also unblocks its addresses. Do it now even if it was done above, because a helper could start and
-    # block them anew until its unit was disabled.
+    # Leaving a mesh also removes the routes that block its addresses. With systemd, this is the second call: between
+    # the first one and the disabling of the units, a helper may have started and added those routes again.
     _leave_every_mesh()
     for directory in Path("/var/lib").glob("wesher-priv*"):
         with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key

@@ -203,7 +203,7 @@ def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
         _switch_to(trial.previous)
 
     _restart_with_previous(trial)
-    if not baselines:  # the baselines from before the upgrade are lost if the unit has restarted
+    if not baselines:  # an interrupted run of `supervise` has lost those from before the upgrade
         baselines = take_baselines()
     remaining_fault = await_health(baselines)
 
