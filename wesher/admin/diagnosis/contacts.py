@@ -107,6 +107,7 @@ def probe_contacts_as_agent(
         results = call_unprivileged(user, tuple[ContactResult, ...], probe_contacts, contacts, settings)
     except (OSError, ValueError):
         return untested
+    # The child has read packets from the network, so don't rely on it to return one result per contact.
     return results if len(results) == len(contacts) else untested
 
 

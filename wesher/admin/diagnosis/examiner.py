@@ -83,7 +83,7 @@ class TunnelExaminer:
 
         This also sets `subjects`, the peers that each line is about, and `unreached`, those without a working tunnel.
         """
-        if find_admission_fault(self._status):  # without tunnels, there is nothing to examine
+        if find_admission_fault(self._status):  # the other nodes ignore this one, so it has no tunnels to examine
             return [str(problem) for problem in self._status.problems]
         if any(find_faults(self._status)):  # give brief faults time to pass
             time.sleep(HEALING_S)
@@ -175,8 +175,11 @@ class TunnelExaminer:
         return [name for name, proof in self._proofs.items() if proof.is_mute]
 
     def _find_udp_fault(self, tcp_peers: Sequence[ListedPeer]) -> Diagnosis | None:
-        """Return the fault that may be the reason why the tunnels to `tcp_peers` run over TCP. Return None if there is
-        none, or if this network just blocks UDP. carriers.py has the table that this follows."""
+        """Return a fault if closed UDP ports may be the reason why the tunnels to `tcp_peers` run over TCP.
+
+        Return None if nothing points to closed ports, or if this node's network blocks UDP, which is no fault. The
+        docstring of carriers.py lists the cases.
+        """
         ports = self._read_ports()
         udp_counterparts: dict[Name, Name] = {}  # for a TCP peer, a comparable peer that this node reaches over UDP
         without_counterpart = []
@@ -189,7 +192,8 @@ class TunnelExaminer:
                 udp_counterparts[name] = counterpart
 
         if not self._status.node.hidden:
-            # This node is public, so its own ports are in doubt wherever no other peer shows that UDP works.
+            # This node is public. If UDP works with a comparable peer, this node's ports are open. For a TCP peer
+            # without such a counterpart, they may be closed.
             names = abbreviate_list(without_counterpart)
             if not names:
                 return None
@@ -241,6 +245,7 @@ class TunnelExaminer:
         if not is_from_here:
             self._require_known(near_end, far_end)
         elif peer is None and not is_ignoring(near_end):
+            # `far` is not a peer, and the reason is not that this node discards its gossip. So probe it as a host.
             return {"member": broken(self._diagnose_non_member(far.raw))}
 
         facts = self._build_facts(near_end, far_end, tests)
@@ -461,7 +466,8 @@ class TunnelExaminer:
         return probe
 
     def _probe_contact(self, contact: Contact) -> ContactResult:
-        """Probe `contact`. Root leaves that to the agent's user, taken to be the owner of the control socket."""
+        """Probe `contact`. If this process is root, a child does the probing as the agent's user, which is assumed to
+        be the owner of the control socket."""
         own_endpoint = self._status.node.gossip_addr
         settings = ProbeSettings(
             keys=(self._daemon.get(Key).cluster_key,),
@@ -535,6 +541,8 @@ class TunnelExaminer:
             return Fault.NO_SUCH_MACHINE(name=Name(host))
 
         ports = self._read_ports()
+        # A node of any mesh counts: `has_cluster_key` is True or False if one has answered over TCP, and otherwise
+        # None.
         has_any_node_answered = any(
             result.has_cluster_key is not None or result.is_udp_answered for result in probed.endpoint_results
         )

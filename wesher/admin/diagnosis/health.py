@@ -121,6 +121,7 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
         silent_names = [peer.name for peer in status.peers if peer.state in ("suspect", "failed")]
         yield StatusFault(Fault.FEW_ANSWERS(number=status.mesh.health_score), about=silent_names)
 
+    # A renamed node's former name looks like a failed peer. Collect such names, so as not to report them as failures.
     former_names: set[Name] = set()
     for finding in _find_shared_addresses(status):
         yield finding
@@ -139,8 +140,11 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
 
 
 def _convert_agent_problems(status: NodeStatus) -> Iterator[StatusFault]:
-    """Yield the problems that the agent reports. Those that merely follow from the failure of other nodes are left out,
-    or replaced by that failure."""
+    """Yield the problems that the agent reports, with two exceptions.
+
+    A gateway that is down is left out if that node has failed. A problem that follows from the loss of public nodes is
+    replaced by a fault that names those nodes.
+    """
     failed_names = {str(peer.name) for peer in status.peers if peer.state == "failed"}
     lost_nodes = _list_lost_public_nodes(status)  # the most recent failure first
 
@@ -356,8 +360,8 @@ def find_broken_tunnels(
         elif proof.works:
             continue
         elif status.node.hidden:
-            # This node is behind NAT, so the cause may be its network, the peer's port or a relay. Don't group such
-            # peers, because only examining each tunnel can tell.
+            # This node is behind NAT, so the cause may be its own network, the peer's port or a relay. To find out
+            # which, each tunnel has to be examined, so every peer gets a fault of its own.
             fault = Fault.RELAYED_SILENT if peers[name].is_hidden else Fault.TUNNEL_DOWN
             yield StatusFault(fault(name=name), examined=name)
         else:
@@ -464,7 +468,8 @@ def _find_gossip_fault(peer: ListedPeer) -> Diagnosis | None:
         return None  # gossip only reaches such a peer through its tunnel, which is tested separately
 
     is_default_port = peer.gossip_addr is not None and peer.gossip_addr.port == _DEFAULT_CLUSTER_PORT
-    port = _DEFAULT_CLUSTER_PORT if is_default_port else "port of --cluster-port"  # follows "UDP" or "TCP" in the fix
+    # The message has the protocol in front of this, as in "UDP 7946" or "UDP port of --cluster-port".
+    port = _DEFAULT_CLUSTER_PORT if is_default_port else "port of --cluster-port"
     if peer.missed_pings >= MIN_MISSED_PINGS:
         return Fault.GOSSIP_SILENT(name=peer.name, protocol="UDP", number=peer.missed_pings, port=port)
     if peer.failed_dials >= MIN_FAILED_DIALS:

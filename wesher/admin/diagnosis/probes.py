@@ -247,7 +247,8 @@ class EndpointProbe:
                 answer = None
 
         if isinstance(answer, ErrorReply):
-            # Either the node has our key and is rate-limiting this host, or it only has one of our older keys.
+            # A node sends an error in two cases. If it is rate-limiting this host, it has our key. Otherwise it could
+            # not read the ping, and only has one of our older keys, which doesn't count.
             is_rate_limited = answer.error == RATE_LIMIT_ERROR_TEXT
             return EndpointResult(endpoint, tcp_errno=0, has_cluster_key=is_rate_limited)
         if isinstance(answer, Ack) and answer.seq_no == number:
@@ -298,7 +299,8 @@ class EndpointProbe:
                     max_packet_bytes=self._measure_max_packet(udp, endpoint, needed_bytes),
                     is_wireguard_port_closed=_probe_if_closed(Endpoint(endpoint.ip, self._settings.wireguard_port)),
                 )
-        except OSError:  # no route for a datagram: TCP has failed for the same reason
+        except OSError:
+            # There is no route to the endpoint. TCP has then failed too, so `reached` already has that error.
             return reached
 
     def _ping(
@@ -332,14 +334,16 @@ class EndpointProbe:
         return None
 
     def _probe_own_port(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
-        """Return whether the node's datagrams reach our gossip port, by sending a ping that asks for the answer there.
-        Return None if this cannot be tried, or if the node answers to the ping's source port instead."""
+        """Return whether the other node's datagrams reach our gossip port, or None if that cannot be tested.
+
+        The test is a ping from another port, which asks the node to send its answer to our gossip port.
+        """
         gossip_socket = self._own_port.udp
         local_ip = _read_local_address(udp)
         if gossip_socket is None:
             return None
         if self._settings.advertised_addr not in (None, local_ip):
-            return None  # a NAT may be in between, so other nodes send to another address
+            return None  # we advertise another address than the one we send from, so a NAT may be in between
         if reached.is_own_ip_reached is False:  # the node has already failed to connect back over TCP
             is_behind_nat = reached.own_ip != local_ip
             if is_behind_nat:
@@ -373,7 +377,7 @@ class EndpointProbe:
         if answered_sizes:
             return max(answered_sizes)
 
-        # No size was answered, so fall back on the kernel's path MTU, if that has lowered the upper bound.
+        # No size was answered. The kernel's path MTU is then the best guess, but only if it was what set `upper_bound`.
         if kernel_mtu < just_below_full_size:
             return kernel_mtu
         return None

@@ -199,11 +199,12 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         far_reports.append(far.tunnel)
         proof = _infer_proof(near_reports, far_reports)
 
-        if answer_ms is not None and proof.comes_back:
+        if answer_ms is not None and proof.comes_back:  # an answer has come, and the counters confirm it
             return Proof(answer_ms)
         has_peer_failed = near.state == "failed"
         round_number = len(far_reports)
-        is_refused = proof.refusal is not None and round_number >= 3  # a new node takes a moment to be accepted
+        # Disregard a refusal in the first two rounds, because the peer takes a moment to accept a new node.
+        is_refused = proof.refusal is not None and round_number >= 3
         if has_peer_failed or is_refused or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 

@@ -46,8 +46,11 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
 
 
 def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
-    """Return the fault of an unapproved node, with the command that approves it. If the helper confirms the name and
-    keys, the fault also has the value `approval`: a short form of that command, with a fingerprint for the keys."""
+    """Return the fault of an unapproved node, with the command that the owner must run to approve it.
+
+    If the helper reports the node's name and keys, the fault has that command in two forms: `command` spells out the
+    keys, and the shorter `approval` has a fingerprint instead.
+    """
     settings = daemon.settings
     node = status.node
     net = parse_overlay_net(settings.get_text("overlay-net"))

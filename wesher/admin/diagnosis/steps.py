@@ -326,7 +326,8 @@ def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
     proof = local.proof
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
-    if facts.witness and not proof.arrives:  # another node's packets reach the far end, but ours don't seem to
+    # The witness is another node whose packets do reach the far end. If ours don't seem to, our network is to blame.
+    if facts.witness and not proof.arrives:
         return broken(_blame_own_network(facts))
     if not proof.works:
         nat_step = _blame_relay_or_nat(facts, proof)

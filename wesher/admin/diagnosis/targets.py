@@ -50,9 +50,11 @@ _HOPELESS: Final = ("blocked", "disabled", "over_tcp")
 
 
 def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
-    """Test the path from this node to `target`, and return its name and the steps. It may be a node, a host in a subnet
-    or any other host, with or without a port. Raises CommandError if it is this node, if its port is invalid, or if a
-    test cannot run."""
+    """Test the path from this node to `target`, and return the target's name and the steps.
+
+    The target may be a node, a host in a subnet or any other host, with or without a port. Raises CommandError if the
+    target is this node, if its port is invalid, or if a test cannot run.
+    """
     examiner = TunnelExaminer(daemon, status)
     members = daemon.get(MemberList).members
     members_by_name = {member.name.raw: member for member in members}
@@ -69,7 +71,8 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
 
     far = Name(target) if member is None else member.name
     is_in_known_subnet = bool(subnet_steps)
-    if is_in_known_subnet and far != examiner.own_name:  # even if the address also belongs to another member
+    # An address in a subnet is examined as such, even if it belongs to a member, unless that member is this node.
+    if is_in_known_subnet and far != examiner.own_name:
         return far, subnet_steps
     if member is None:
         return far, _examine_non_member(examiner, far)
@@ -87,7 +90,8 @@ def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]
 
 def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
     """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
-    # Requiring `approved` excludes a member whose token has merely expired, which is listed as failed too.
+    # Recognise a node that has joined with a token and then failed. A node whose token has expired is listed as failed
+    # too, but is no longer `approved`.
     is_failed_token_node = member.token is not None and member.approved and member.state == "failed"
     if is_failed_token_node and examiner.find_peer(member.name) is None:  # it has dropped out of this node's peers
         return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}

@@ -34,15 +34,17 @@ def _check_service(instance: Instance) -> Iterator[Diagnosis]:
     """Yield a fault if the instance's egress unit is meant to confine the agent's user, but that user is unconfined."""
     unit = instance.get_unit("egress")
     state = show_unit(unit, "LoadState", "ActiveState", "NRestarts", "ExecMainStatus", "Result")
-    # The unit confines the user with an nftables table, and exits with NO_TABLE_STATUS if it is meant to have none.
-    is_table_expected = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
-    if not is_table_expected:
+    # The unit confines the user by loading an nftables table. If no confinement is wanted, the unit exits with
+    # NO_TABLE_STATUS instead.
+    is_confinement_expected = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
+    if not is_confinement_expected:
         return
     agent_uid = show_unit(instance.get_unit(), "UID")["UID"]
     if not _is_unconfined(agent_uid):
         return
 
-    is_retrying = state["ActiveState"] == "activating" and state["NRestarts"] != "0"  # each attempt resets Result
+    # A unit that systemd is restarting has failed too, although each new attempt resets Result to "success".
+    is_retrying = state["ActiveState"] == "activating" and state["NRestarts"] != "0"
     if is_retrying or state["Result"] != "success":
         yield Fault.EGRESS_UNIT_FAILED(unit=unit)
     else:

@@ -96,7 +96,7 @@ def _answer_port_query(record: bytes) -> bool:
             ports=((port, port),),
         )
         bases = read_base_chains(anywhere.version, ["input"])
-        if not outer_links:
+        if not outer_links:  # no packet can arrive from outside, so the rules have nothing to decide
             return False
         return any(is_dropped(base.chains, base.name, base.policy, packet) for base in bases)
     except (OSError, ListingError):

@@ -133,7 +133,7 @@ def read_ingress(
     `own_ports` are those of wesher itself, and `guest_ports` those that should be open to each network of guests.
     Without root and CAP_NET_ADMIN, as in the agent's container, no firewall is found.
     """
-    ingress = Ingress(interface=interface, net=net, own_ports=())
+    ingress = Ingress(interface=interface, net=net, own_ports=())  # has no findings yet; they are added at the end
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return ingress
 

@@ -85,6 +85,7 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
     for base in inputs:
         if is_dropped(base.chains, base.name, base.policy, packet):
             firewall = describe_firewall(base, packet, packet._replace(protocol="udp"))
+            # This Ingress only serves to word the fix, which doesn't depend on wesher's own ports.
             ingress = Ingress(interface=connection.interface, net=overlay_net, own_ports=())
             fix = ingress.explain_opening(replace(firewall, source=connection.source_net), rules, port)
             fault = Fault.CONNECTION_DROPPED(
@@ -92,8 +93,8 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
             )
             return broken(fault)
 
-    # No rule is certain to drop the packet, but one that we can't predict may drop it or its reply. To check that, pair
-    # each chain with the packet that passes through it.
+    # No rule is certain to drop the packet. But a rule whose effect we can't predict may still drop the packet in an
+    # input chain, or the reply in an output chain.
     passages = [(_assume_local_destination(base), packet) for base in inputs]
     passages += [(base, connection.make_reply()) for base in bases if base.hook == "output"]
     return _judge_doubts(passages, f"no firewall closes port {port} to {connection.source}")
