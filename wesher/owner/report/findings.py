@@ -117,7 +117,7 @@ def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
     silent_names = names_with_login - mesh.survey.health.keys()  # they have not reported their health
     for name, check in mesh.survey.endpoints.items():
         node = mesh.nodes.get(name)
-        if node is None:
+        if node is None:  # the file still has its guests, but the node is gone, as after a revocation
             yield Finding(Level.DOWN, check.text, [])
             continue
         if node.is_down or name in silent_names or check.result is Result.ANSWERS:
@@ -156,14 +156,15 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
     if has_public_node and are_only_hidden_nodes_up:
         return
 
-    covered: set[Device] = set()
-    for node in sorted(mesh.up, key=lambda node: -len(_list_broken(node))):
-        peers = [peer for peer in _list_broken(node) if peer not in covered]
+    most_broken_first = sorted(mesh.up, key=lambda node: -len(_list_broken(node)))
+    reported_nodes: set[Device] = set()  # all their broken tunnels have been mentioned
+    for node in most_broken_first:
+        peers = [peer for peer in _list_broken(node) if peer not in reported_nodes]
         if len(peers) == 1:
             yield Finding(Level.WARNING, f"the tunnel between {node} and {peers[0]} is broken", [node, peers[0]])
         elif peers:
             yield Finding(Level.WARNING, f"broken tunnels to {abbreviate_list(peers)}", [node])
-        covered.add(node)
+        reported_nodes.add(node)
 
 
 def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:

@@ -177,9 +177,9 @@ def _spread_vertically(cards: Sequence[Card], column_heights: Sequence[int], top
 def _group_into_cards(nodes: Sequence[Device]) -> list[list[Device]]:
     """Return the nodes of each card.
 
-    In a small mesh, each node has its own card. In a large one, only the nodes that `_single_out` picks do. Each of the
-    largest families then gets a card, and all remaining nodes share one. Nodes behind NAT never share a card with
-    public ones.
+    In a small mesh, each node has its own card. In a large one, that is only true of the notable nodes that
+    `_single_out` picks. The others are grouped by family (a group in the file, or a stem such as `web*`): each of the
+    largest families gets a card, and the rest share one. Nodes behind NAT never share a card with public ones.
     """
     singled_out = _single_out(nodes)
     family_sizes = Counter(node.family for node in nodes if node not in singled_out)

@@ -34,7 +34,7 @@ class _Row(NamedTuple):
     cells: _Cells
 
 
-_Table = tuple[_Row, ...]
+_NodeRows = tuple[_Row, ...]
 """All rows of one node: its own, and those of its subnets."""
 
 
@@ -51,37 +51,40 @@ class Group(NamedTuple):
         return self._replace(devices=[other for other in self.devices if other is not device])
 
 
-class _Folded(NamedTuple):
+class _Merged(NamedTuple):
     """The rows and columns before they are sorted, and the nodes whose rows didn't fit."""
 
     nodes_by_row: dict[_Row, list[Device]]
     columns: list[list[Device]]
-    omitted: list[Device]
+    nodes_over_limit: list[Device]
 
 
 class Matrix:
     """The open ports, with a column for each group of sources, and a row for each group of destinations.
 
-    Two kinds of nodes have no row: the rules of the `unread` ones are unknown, and those of the `omitted` ones would
-    make the matrix too large.
+    Two kinds of nodes have no row: the `nodes_with_unknown_rules`, and the `nodes_over_limit`, whose rows would make
+    the matrix too large.
     """
 
     def __init__(self, mesh: Mesh) -> None:
+        """Work out who can reach each node whose rules are known, and merge the results into rows and columns."""
         self._mesh = mesh
-        self._guests_by_reach = group_by(mesh.guests, _get_reach)
+        self._guests_by_reach = group_by(mesh.guests, _get_reach)  # by the networks to which their packets may go
 
         # These are cached, because most nodes have the same rules as many others.
         self._find_open_ports = cache(_find_open_ports)
         self._judge_nodes = cache(self._judge_nodes_uncached)
 
-        settings = dict(_read_settings(mesh))
-        self.unread = [node for node in mesh.nodes.values() if node not in settings]
-        folded = self._fold(self._group_by_table(settings))
-        self.omitted = folded.omitted
-        self.rows = _number_rows(folded.nodes_by_row)
-        self.columns = _number_columns(folded.columns)
+        settings_by_node = dict(_read_settings(mesh))
+        self.nodes_with_unknown_rules = [node for node in mesh.nodes.values() if node not in settings_by_node]
 
-        # Each device's own row, as opposed to those of its subnets, and its column.
+        node_groups = self._group_nodes_with_equal_rows(settings_by_node)
+        merged = self._merge_within_limits(node_groups)
+        self.nodes_over_limit = merged.nodes_over_limit
+        self.rows = _number_rows(merged.nodes_by_row)
+        self.columns = _number_columns(merged.columns)
+
+        # Where to find each device. A gateway also has rows for its subnets, but `row_of` gives the node's own.
         self.row_of = _index_by_device(row for row in self.rows if row.subnet is None)
         self.column_of = _index_by_device(self.columns)
 
@@ -96,8 +99,8 @@ class Matrix:
     def list_targets(self, column: Group, without: Device | None = None) -> list[tuple[Ports | None, list[Group]]]:
         """Like `list_sources`, for the rows that this column may reach. Nodes that have no row count as unknown."""
         cells = [(self.get_ports(row, column), row) for row in self.rows]
-        cells.append((None, Group("unread", self.unread)))
-        cells.append((None, Group("omitted", self.omitted)))
+        cells.append((None, Group("unread", self.nodes_with_unknown_rules)))
+        cells.append((None, Group("omitted", self.nodes_over_limit)))
         return _group_by_ports(cells, without)
 
     def list_closed(self, column: Group, without: Device | None = None) -> list[Group]:
@@ -110,55 +113,56 @@ class Matrix:
                     closed_rows.append(remainder)
         return closed_rows
 
-    def _group_by_table(self, settings: Mapping[Device, Mapping[str, str]]) -> dict[_Table, list[Device]]:
-        """Work out each node's rows from its settings, and return the nodes that have each such table."""
-        nodes_by_table: dict[_Table, list[Device]] = {}
+    def _group_nodes_with_equal_rows(
+        self, settings: Mapping[Device, Mapping[str, str]]
+    ) -> dict[_NodeRows, list[Device]]:
+        """Work out each node's rows from its settings, and return the nodes grouped by those rows."""
+        node_groups: dict[_NodeRows, list[Device]] = {}
         for node, node_settings in settings.items():
             # One row beyond the limit is enough to show that there are too many.
-            table = tuple(islice(self._list_rows(node, node_settings), _MAX_DESTINATIONS + 1))
-            nodes_by_table.setdefault(table, []).append(node)
-        return nodes_by_table
+            rows = tuple(islice(self._list_rows(node, node_settings), _MAX_DESTINATIONS + 1))
+            node_groups.setdefault(rows, []).append(node)
+        return node_groups
 
-    def _fold(self, nodes_by_table: Mapping[_Table, list[Device]]) -> _Folded:
-        """Merge the nodes' tables into one matrix, and omit each table that would take it over its limits.
+    def _merge_within_limits(self, node_groups: Mapping[_NodeRows, list[Device]]) -> _Merged:
+        """Merge the rows of all groups of nodes into one matrix, but skip each group that would make it too large.
 
-        A table is the rows of one node, and nodes with equal rows share a table. The devices in a column must have the
-        same rights in every row, so adding a table may split columns.
+        Devices can only share a column if they have the same rights in every row, so adding rows may split columns.
         """
         nodes_by_row: dict[_Row, list[Device]] = {}
-        omitted: list[Device] = []
+        nodes_over_limit: list[Device] = []
         # At first, all nodes share one column, and all guests another.
         columns = list(group_by(self._mesh.devices, lambda device: device.server is None).values())
 
-        for table, nodes in sorted(nodes_by_table.items(), key=self._rank):
-            finer_columns = _split(columns, table)
+        for rows, nodes in sorted(node_groups.items(), key=self._rank):
+            finer_columns = _split(columns, rows)
             has_too_many_columns = len(finer_columns) > MAX_COLUMNS
-            has_too_many_rows = len(table) > _MAX_DESTINATIONS or len(nodes_by_row) + len(table) > MAX_ROWS
+            has_too_many_rows = len(rows) > _MAX_DESTINATIONS or len(nodes_by_row) + len(rows) > MAX_ROWS
             if has_too_many_columns or has_too_many_rows:
-                omitted += nodes
+                nodes_over_limit += nodes
                 continue
             columns = finer_columns
-            for row in table:
+            for row in rows:
                 nodes_by_row.setdefault(row, []).extend(nodes)
-        return _Folded(nodes_by_row, columns, omitted)
+        return _Merged(nodes_by_row, columns, nodes_over_limit)
 
-    def _rank(self, entry: tuple[_Table, list[Device]]) -> tuple[bool, int, int]:
-        """Return the sort key for a table and the nodes that have it.
+    def _rank(self, entry: tuple[_NodeRows, list[Device]]) -> tuple[bool, int, int]:
+        """Return the sort key for some rows and the nodes that have them.
 
         The simplest go first, so that neither one node's elaborate rules nor the gateways that it has invented can
         crowd out the others.
         """
-        table, nodes = entry
-        has_subnets = len(table) > 1
+        rows, nodes = entry
+        has_subnets = len(rows) > 1
         may_be_invented = has_subnets and not any(node.name in self._mesh.inventory.nodes for node in nodes)
-        column_count = len(_split([self._mesh.devices], table))
-        return may_be_invented, len(table), column_count
+        column_count = len(_split([self._mesh.devices], rows))
+        return may_be_invented, len(rows), column_count
 
     def _list_rows(self, node: Device, settings: Mapping[str, str]) -> Iterator[_Row]:
         """Yield who can reach the node itself, and then each of its subnets.
 
-        A part of a subnet gets its own row if a rule names it, or if it is in a guest's reach, which is the list of
-        networks to which that guest's packets are forwarded.
+        Rights may differ within a subnet. A smaller network inside it therefore gets a row of its own if a rule names
+        that network, or if it is in some guest's `reach` (the networks to which that guest's packets are forwarded).
         """
         rules = parse_rules(settings.get(ALLOW, ""))
         if not rules:
@@ -167,11 +171,11 @@ class Matrix:
         node_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
         yield _Row(None, self._judge(rules, known_guests, node_network))
 
-        singled_out = [rule.destination for rule in rules if rule.destination is not None]
+        named_networks = [rule.destination for rule in rules if rule.destination is not None]
         for reach in self._guests_by_reach:
-            singled_out += reach
+            named_networks += reach
         for subnet in node.subnets:
-            parts = [network for network in singled_out if _contains(subnet, network)]
+            parts = [network for network in named_networks if _contains(subnet, network)]
             for destination in dict.fromkeys((subnet, *parts)):  # without repetitions
                 yield _Row(destination, self._judge(rules, known_guests, destination))
 

@@ -90,5 +90,5 @@ def test_the_files_rules_are_only_shown_for_the_members_that_confirm_them() -> N
         *matching,
     ]
     matrix = Matrix(mesh := Mesh(replace(survey, members=replace(survey.members, findings=findings))))
-    assert [one.name for one in matrix.unread] == ["web3", differing.label, silent.label]
+    assert [one.name for one in matrix.nodes_with_unknown_rules] == ["web3", differing.label, silent.label]
     assert [all(matrix.row_of[mesh.nodes[one.label]].cells) for one in (wide, matching[0])] == [True, False]
