@@ -195,7 +195,7 @@ class ServingPlan:
     def list_changes(self, known_keys: Collection[bytes] = ()) -> Iterator[GuestChange]:
         """Yield what `apply` would do. A guest with one of the `known_keys` has been in the file before."""
         yield from self._list_interface_changes()
-        for guest in self.missing:
+        for guest in self.missing:  # the node serves them, but the file no longer has their keys
             yield GuestChange(self.node, str(guest.name), f"is cut off, with the key {_show_key(guest)}")
 
         served_by_key = {guest.public_key: guest for guest in self.facts.guests}
@@ -269,9 +269,10 @@ class ServingPlan:
         wanted = self.wanted
         place = f"{wanted.net} on UDP port {wanted.port}"
 
-        if self.missing_key:
+        if self.missing_key:  # the file gives the node a guest-key that its interface doesn't have yet
             text = f"GETS THE PRIVATE KEY of the guest-key {encode_key(self.missing_key)}, and serves {place}"
-            return _Difference(text, needs_new_config=bool(self.staying))
+            keeps_any_guest = bool(self.staying)  # their configurations have the interface's old key
+            return _Difference(text, needs_new_config=keeps_any_guest)
         if present is None:
             return _Difference(f"starts serving {place}, with a new key", needs_new_config=True)
         if (present.net, present.port) != (wanted.net, wanted.port):

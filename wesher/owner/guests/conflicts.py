@@ -26,8 +26,8 @@ def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHis
         holder = _find_other_holder(name, entry, served, history)
         if holder:
             yield f"another guest called {holder} has had {entry.address}; give {name} an address that was never used"
-        is_new = all(guest.public_key != entry.public_key for guest in served)
-        if is_new and _is_nodes_name(name, facts):
+        is_not_yet_served = all(guest.public_key != entry.public_key for guest in served)
+        if is_not_yet_served and _is_nodes_name(name, facts):
             yield f"the guest {name} would take the rights of the node of that name; rename the guest"
 
     yield from list_key_conflicts(file.inventory, facts, history)
@@ -54,7 +54,7 @@ def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts]
 
     key = served.key
     interface = facts[node].guest_interface if node in facts else None
-    if not key and interface is not None:  # it keeps the key that it has
+    if not key and interface is not None:  # the file names no guest-key, so the node keeps its present one
         key = interface.public_key
     if not key or key not in history.revoked_keys:
         return ""
@@ -97,26 +97,32 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
     """Yield an error if the guests' routes would replace hand-made ones on this node, or overlap its own networks."""
     if not file.inventory.guest_nets:
         return
-    wanted_settings = file.select(node)
-    written_settings = file.select_written(node)  # without what follows from the guests
+    wanted_settings = file.select(node)  # these include the routes to guests, which nobody has to write into the file
 
     for setting in ROUTE_SETTINGS:
-        present = list_routes(dict(facts.settings), setting)
-        wanted = list_routes(wanted_settings, setting)
-        variable = SETTABLE[setting].env_var
-        is_set_by_hand = variable not in written_settings and variable not in facts.from_file
+        present_routes = list_routes(dict(facts.settings), setting)
+        wanted_routes = list_routes(wanted_settings, setting)
 
-        # A route to a former network of guests doesn't count as lost, since nobody needs it any more. That matters on a
-        # container, which can't tell where a setting has come from, so that even the file's routes look hand-made.
-        lost_routes = [net for net in present if net not in wanted and not history.has_guest_in(net)]
-        if wanted and lost_routes and is_set_by_hand:
+        # A route to a network where guests used to be is no loss, since nobody needs it any more. Without that
+        # exception, changing a guest-net would fail on containers, whose old route to it looks hand-made.
+        lost_routes = [net for net in present_routes if net not in wanted_routes and not history.has_guest_in(net)]
+        if wanted_routes and lost_routes and _is_set_by_hand(file, node, facts, setting):
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"
             )
 
-        new_routes = [net for net in wanted if net not in present]
+        new_routes = [net for net in wanted_routes if net not in present_routes]
         yield from _list_overlaps(file.inventory, node, facts, new_routes)
+
+
+def _is_set_by_hand(file: MeshFile, node: str, facts: Facts, setting: str) -> bool:
+    """Return whether a node's setting is neither written in the file now, nor known to have come from it earlier.
+
+    A container can't tell where its settings have come from, so even one from an earlier file looks hand-made there.
+    """
+    variable = SETTABLE[setting].env_var
+    return variable not in file.select_written(node) and variable not in facts.from_file
 
 
 def _list_overlaps(inventory: Inventory, node: str, facts: Facts, new_routes: Sequence[Network]) -> Iterator[str]:

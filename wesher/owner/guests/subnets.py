@@ -36,7 +36,7 @@ def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, .
 
     for subnet in subnets:
         rules = _list_subnet_rules(file, node, subnet)
-        if rules is None:  # the file lacks the subnet's gateway, which may therefore admit any guest
+        if rules is None:  # the gateway isn't in the file, so we don't know its rules, and it may admit any guest
             entitled = guests
         elif not rules:  # no rule opens the subnet, but `list_admitted` would read an empty list as "allow all"
             entitled = []
