@@ -76,7 +76,10 @@ def find_jump_host(configuration: Mapping[str, str]) -> Target | None:
 
 
 def _parse_proxy_jump(proxy_jump: str) -> Target | None:
-    """Return the last hop, with the earlier ones as its own ProxyJump, or None if the text isn't that plain."""
+    """Return the last hop of a ProxyJump list such as `gate1,admin@gate2:2222`, with the earlier hops as its ProxyJump.
+
+    Return None if the last hop doesn't parse, or if the list has a token such as %h, which only ssh can expand.
+    """
     earlier_hops, _, last_hop = proxy_jump.rpartition(",")
     hop = _HOP.fullmatch(last_hop)
     if hop is None or "%" in earlier_hops:
@@ -211,7 +214,7 @@ class Connection:
         command = [*self._make_command(*options), frame_command(words)]
 
         done = strip_noise(exchange(command, data, timeout_s, variables=_NO_QUESTIONS, max_bytes=max_bytes))
-        if done.status == SSH_FAILED and not was_open:
+        if done.status == SSH_FAILED and not was_open:  # without a master, this ssh had to log in, and has failed
             return self._record_failure(done.errors, was_asking_allowed=False)
         return done
 
@@ -233,10 +236,11 @@ class Connection:
 
     def _log_in(self, *, may_ask: bool) -> Outcome | None:
         """Start a new master. Return the outcome of a failed login, if there is one."""
-        self.is_borrowed = self._should_stay_open_for_user()  # this decides which ControlPath the master gets
+        # A master that stays open for the user's own ssh must be at their ControlPath, which `is_borrowed` selects.
+        self.is_borrowed = self._should_stay_open_for_user()
         has_terminal = may_ask and self.may_have_terminal
         if has_terminal:
-            self.has_asked = True
+            self.has_asked = True  # remember that this login takes the terminal
 
         try:
             done = self._start_master(has_terminal=has_terminal)
@@ -325,7 +329,7 @@ class Connection:
         elif self._is_jump_host:  # without a pause, each node behind it would try again at once
             retry_after_s = _JUMP_HOST_PAUSE_S
         else:
-            retry_after_s = 0
+            retry_after_s = 0  # the next login may be tried at once
         self.failure = _Failure(outcome, until=time.monotonic() + retry_after_s, was_asking_allowed=was_asking_allowed)
         self.is_borrowed = False  # we have no working master to share with the user's own ssh
         return outcome
@@ -353,9 +357,9 @@ class Connection:
     def _list_options(self, *, may_ask: bool) -> list[str]:
         """Return ssh's options for using this connection's master, or for logging in and becoming it."""
         options = [*self.overrides, *_OPTIONS, f"-oControlPath={self._socket}"]
-        if self.is_suspect(self):
+        if self.is_suspect(self):  # this host may be the one that is being locked out, so it must get no password
             options += _KEYS_ONLY
-        if self.has_suspect_hop:
+        if self.has_suspect_hop:  # such a host on the route could pose as this one
             options += _KNOWN_HOSTS_ONLY
 
         # Before OpenSSH 8.7, either option enables keyboard-interactive logins.
@@ -367,7 +371,9 @@ class Connection:
             options += _PRIVATE_OPTIONS
         if not may_ask:
             options.append("-oBatchMode=yes")
-        if self.configuration.get("connecttimeout") == "none" and not self.is_opaque:  # a proxy may wait for a person
+
+        # Add a timeout if the user has none, except with their own proxy command, which may be waiting for a person.
+        if self.configuration.get("connecttimeout") == "none" and not self.is_opaque:
             options.append(f"-oConnectTimeout={self.connect_timeout_s}")
         return options + self._list_proxy_options(may_ask=may_ask)
 

@@ -161,11 +161,11 @@ def _suggest_allowing_prompts(host: Host) -> str:
 def _explain_silence(host: Host, tried: str, port: str) -> str:
     """Return why the name or address that ssh has `tried` is silent, if it belongs to the mesh, or else "".
 
-    This goes by what wesher on this computer knows. A node's name stays in the hosts file while the node is away, and
-    keeps ssh from asking the DNS.
+    This goes by what wesher on this computer knows. It writes each node's name and overlay address into the hosts file,
+    and leaves them there while the node is away. ssh then tries that address, and never asks the DNS.
     """
-    held_address = find_held_address(tried)
-    peer = find_local_peer(held_address or tried)
+    address_in_hosts_file = find_held_address(tried)
+    peer = find_local_peer(address_in_hosts_file or tried)
     if peer is not None and peer.is_alive:
         return (
             f"{peer.name} is in the mesh, but its port {port} does not answer; if it has just started, try again; "
@@ -176,11 +176,11 @@ def _explain_silence(host: Host, tried: str, port: str) -> str:
         "to log in from outside the mesh, make the host's own address its ssh in the mesh file "
         f"(with add, you can write {host.name}=ADDRESS)"
     )
-    if held_address:
+    if address_in_hosts_file:
         fix += f" or, if the DNS knows it, run: sudo wesher release-name {tried}"
 
     if peer is not None:
         return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {fix}"
-    if held_address:
+    if address_in_hosts_file:
         return f"the name {tried} still points into the mesh, but has no tunnel here; {fix}"
     return ""

@@ -57,7 +57,8 @@ class Passwords:
     def _ask(self, host: Host, sharers: Sequence[str], suggested_partner: str = "") -> None:
         """Have the user type the host's password, and try it.
 
-        If there is a `suggested_partner`, they can press Enter instead to reuse the password of that destination.
+        `sharers` are the destinations that are recorded as having the same password, and the prompt names them all.
+        `suggested_partner` is a destination whose password we know, which the user can reuse by just pressing Enter.
         """
         if not terminal.has_terminal():
             raise HostError(

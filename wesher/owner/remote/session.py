@@ -125,10 +125,11 @@ class Session:
         return Host(name, login, connection)
 
     def ask_for_left_out(self, needed: Collection[str], *, any_will_do: bool = False) -> list[str]:
-        """Offer to log in to the `needed` nodes that `log_in` has left out, and return those that work now.
+        """Offer to log in to those of the `needed` nodes that `log_in` has skipped, and return the ones that work now.
 
-        They were left out because their logins may touch a host that is being locked out. The user must agree on the
-        terminal, since not even --yes counts, and a refusal is not an error. `any_will_do` is as for `log_in`.
+        `log_in` skips a node if its login may lead to or through a host that is being locked out. The user can overrule
+        that, but only on the terminal: --yes doesn't count. If they decline, return an empty list. `any_will_do` is as
+        for `log_in`.
         """
         objections = {}
         for name, objection in self._objections.items():
@@ -181,13 +182,13 @@ class Session:
                     self.require([name], "nothing was changed")
 
     def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
-        """Like `_probe`, but wait and try again where a rate limit may have turned us away, for as long as that helps.
+        """Like `_probe`, but where a rate limit may have turned us away, pause and try those hosts again.
 
-        All hosts wait together, because they may share a limit that any attempt prolongs. If `any_will_do`, as for a
-        revocation, there is no waiting once one login works.
+        All hosts pause together, because they may share a limit that any attempt prolongs. With `any_will_do`, one
+        working login is enough (as for a revocation), so we stop as soon as we have one.
 
-        The pause is short, unless a connection was refused or the last pause hasn't helped. We give up when even the
-        long one, RATE_LIMIT_S, lets no further host connect.
+        The pause is long (RATE_LIMIT_S) if a connection was refused, or if no further host connected after the previous
+        pause. Otherwise it is short. We give up if no further host connects after a long pause.
         """
         probes = self._probe(names)
         was_pause_futile = False
@@ -301,7 +302,9 @@ class Session:
 
         host.root = Root.SUDO
         host.uses_ticket = True
-        with uninterrupted():  # the thread inherits the signal mask, so it never gets a signal that we defer
+        # A thread inherits the signal mask, so this one has Ctrl-C and the like blocked for good. Otherwise it could
+        # receive such a signal while the main thread is deferring it.
+        with uninterrupted():
             threading.Thread(target=renew, daemon=True).start()
         return True
 

@@ -200,7 +200,7 @@ class Host:
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
         """Run a command without sudo. Raises Unreachable if it takes too long or prints too much."""
-        timeout_s += self.delay_s
+        timeout_s += self.delay_s  # allow for a slow shell or sudo, as measured by `probe`
         try:
             if self.login.is_local:
                 return exchange(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)

@@ -109,12 +109,13 @@ class Watchlist:
     def find_objection(self, host: Host) -> Objection | None:
         """Return the gravest reason not to log in to a host, if any.
 
+        The reason is always that the login may touch the machine of a suspect (a device that is being locked out).
         There is never a reason to avoid this computer, which has the owner's key anyway.
         """
         if not self.suspects or not host.uses_ssh:
             return None
 
-        if suspect := self._find_sharing_host(host):
+        if suspect := self._find_on_same_machine(host):
             return Objection(f"it is on the host of {suspect.name}", can_be_overruled=False)
         for hop in host.route:
             if suspect := self._find_in_proxy(hop):
@@ -148,11 +149,12 @@ class Watchlist:
                 return suspect
         return None
 
-    def _find_sharing_host(self, host: Host) -> Suspect | None:
-        """Return the suspect on whose host this node certainly runs, if any.
+    def _find_on_same_machine(self, host: Host) -> Suspect | None:
+        """Return a suspect that certainly runs on the machine that `host` logs in to, if there is one.
 
-        The node must be a container (`wrapper`) or a second mesh (`instance`), since two ordinary nodes can't share a
-        host. A suspect that is itself a container doesn't count, because its thief may not control the host.
+        Two ordinary nodes can't share a machine, so `host` must be a container (its login has a `wrapper`) or belong to
+        a second mesh (it has an `instance`). Suspects that are containers are ignored: an attacker who has taken over
+        a container doesn't necessarily control the machine around it.
         """
         if not (host.login.wrapper or host.login.instance):
             return None
@@ -169,8 +171,9 @@ class Watchlist:
     def _find_in_proxy(self, hop: Connection) -> Suspect | None:
         """Return a suspect that the hop's proxy command mentions, if any.
 
-        This only applies to an opaque proxy, which we can't replace with our own login to a jump host. Any word of its
-        command may be a destination with a proxy of its own, so those are searched too.
+        A plain jump host is a hop of its own, and is checked as such. This is for any other proxy (`is_opaque`), whose
+        route we can only guess. So we treat each word of its command as a possible host. The ssh configuration may give
+        such a host a proxy too, which we then search in the same way.
         """
         if not self.suspects or not hop.is_opaque:
             return None
