@@ -54,12 +54,12 @@ class Editor:
             self.text = document.as_string()
             return
 
-        net_index = find_line(self.text, "", "overlay-net")
+        net_index = find_line(self.text, title="", key="overlay-net")  # the part above all sections has no title
         line = tomlkit.dumps({key: value})
         if net_index is not None:
             self._insert(net_index + 1, line.rstrip())
-        elif self.text:
-            self._insert(self._count_title_lines(), line)  # its own newline leaves a blank line below it
+        elif self.text:  # here `line` keeps its newline, so that a blank line separates it from the rest of the file
+            self._insert(self._count_title_lines(), line)
         else:
             self._insert(0, line.rstrip())
 

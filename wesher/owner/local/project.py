@@ -59,13 +59,13 @@ class Project:
         return self._parse(self._read_text(), check_assertions=check_assertions)
 
     def read_trusted(self, edit: Edit | None = None) -> MeshFile:
-        """Return the file, as an `edit` would leave it. Raises CommandError if it is invalid or needs a review."""
+        """Return the file, with any `edit` applied in memory. Raises CommandError if it is invalid or untrusted."""
         text = self._read_text()
         file = self._parse(text)
         trusted = self.trust_file.read()
         if not text and self.may_create:
-            # A new file starts afresh, apart from the publisher: deleting the file must not turn off the check of
-            # signatures.
+            # We are about to create the file, so forget what was trusted for an earlier one at this path. Keep the
+            # publisher, though, or deleting the file would turn off the check of the releases' signatures.
             trusted = Inventory(publisher=trusted.publisher)
 
         if any(list_untrusted(trusted, file.inventory)):
@@ -85,8 +85,8 @@ class Project:
     def review(self, *, yes: bool) -> None:
         """Have the user confirm what is new in the file, and then trust it."""
         trusted = self.trust_file.read()
-        # A trusted publisher stays in force even if the file is deleted, until the user confirms that it is gone. To
-        # make that possible, read a missing file as an empty one in that case, instead of failing.
+        # If the file is deleted, its publisher stays trusted until the user confirms the removal here. So if there is a
+        # trusted publisher, a missing file must not be an error. `may_create` makes it read as an empty one.
         project = replace(self, may_create=bool(trusted.publisher))
         inventory = project.read().inventory
 
@@ -113,7 +113,8 @@ class Project:
 
         with uninterrupted():
             self._write_text(new_text)
-            is_new_file = not text  # then it inherits no trust from an earlier file at its path
+            # For a new file, start from its empty inventory, and not from what was trusted for an earlier file here.
+            is_new_file = not text
             trusted = before if is_new_file else self.trust_file.read()
             self.trust_file.save(follow_edit(trusted, before, file.inventory))
 
@@ -290,7 +291,7 @@ class Selection:
 def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
     """Return the nodes for words such as `db1`, `admin@db1.example.com`, `local` and `db1=admin@192.0.2.7`.
 
-    A name is always the user's choice. If a host had a say, it could get the approvals that are meant for another.
+    We never ask a host what it is called. A hostile one could give another node's name, and so get its approval.
     Raises CommandError for an invalid or repeated host.
     """
     hosts: dict[str, Login] = {}

@@ -135,8 +135,8 @@ def _parse_guest(fields: list[Any]) -> GuestEntry:
 def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]:
     """Yield what differs between the `trusted` inventory and the one `found` in the file.
 
-    A login that is gone counts too, because a revocation would no longer reach that node. So does a new node without a
-    login, which `plan` would stop reporting.
+    Removing a login counts too, because a revocation would no longer reach that node. So does adding a node without a
+    login, because `plan` would then stop reporting that node as missing from the file.
     """
     if found.net != trusted.net:
         yield Difference("overlay net", str(trusted.net or "-"), str(found.net or "-"))
