@@ -145,7 +145,8 @@ class Rollout:
         self._leave_out_revoked(history)
         self._plan_serving(chosen, history)
 
-        # Check the members before any change, because a node that has just restarted may take one for offline.
+        # Ask about the members without a login now. The change may restart the nodes that we ask, and right after a
+        # restart, a node may wrongly report a member as offline.
         self.members = check_members(self.session, self.file, self.facts, self.selection)
 
         non_relays = self._list_non_relays(node_names)
@@ -204,8 +205,8 @@ class Rollout:
             return
         if not self.session.failures:
             raise CommandError(mistakes[0])
-        # The name may be valid, and known only to a node that has failed. Unlike an error, an obstacle lets the run go
-        # on to take access away.
+        # The assertion may be right after all, and name a member that only a failed node knows. So don't raise here.
+        # An obstacle also stops the change, but the run can still take access away first.
         self.obstacles.append(mistakes[0])
 
     def _leave_out_revoked(self, history: GuestHistory) -> None:
@@ -257,6 +258,8 @@ class Rollout:
             terminal.quote(name, [facts.guests_problem])
             deviations.append(f"the guests of {name} could not be checked")
 
+        # If the rules in force differ from the file although there is nothing left to apply, the saved rules must be
+        # right, and the running wesher hasn't loaded them.
         drift = list_setting_drift(self.file, facts)
         has_other_access_rules = not {"allow", "guests", "accept-routes"}.isdisjoint(drift)
         has_pending_change = name in self.plans and name not in self.applied
@@ -292,7 +295,8 @@ class Rollout:
         except (KeyError, ValueError):  # an unknown setting, or a value that doesn't parse
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
         except HostError as error:
-            is_outsider = self.file.inventory.owners and not facts.is_member  # as after a rebuild
+            # If the node isn't in the mesh at all, as after a rebuild, say that instead of why it has refused.
+            is_outsider = self.file.inventory.owners and not facts.is_member
             if is_outsider and not isinstance(error, Unreachable):
                 raise HostError(f"it is not in the mesh; run: wesher-owner add {host.name}") from None
             raise
@@ -323,7 +327,7 @@ class Rollout:
         failed = [name for name in reached if name in self.session.failures]
         if failed:
             self.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
-        if not self.may_fall_back:
+        if not self.may_fall_back:  # in an all-or-nothing change, a node that can't get its guest-key is an obstacle
             self.obstacles += self.serving.describe_waiting()
         if self.edited_guests:
             self.serving.refuse_to_cut_off_others(self.edited_guests)
@@ -343,8 +347,8 @@ class Rollout:
         session.log_in(list_logins(self.file.inventory))
 
         if self.may_fall_back:
-            # This run takes access away even if the rest of the change fails. That only takes a login, so a node
-            # counts as reached even if it has failed since we logged in.
+            # If the change fails, this run will still take access away, which works on any node that we are logged in
+            # to. So include the nodes that have let us in, but have failed in some other way.
             reached = [name for name in chosen if session.hosts[name].is_logged_in]
         else:
             reached = [name for name in chosen if name in session.working]
@@ -376,7 +380,7 @@ class Rollout:
         out, this offers to do the part that takes access away, and raises CommandError after that.
         """
         opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
-        self._check_opening(opened, may_open, yes=yes)
+        self._check_opening(opened, may_open, yes=yes)  # adds an obstacle if the user has no way to agree to that
         if self.obstacles:
             self._close_instead(CommandError(self.obstacles[0]), yes=yes)
 
@@ -384,6 +388,8 @@ class Rollout:
         if changing and not is_agreed:
             question = f"Apply this to {abbreviate_list(changing)}?"
             terminal.confirm(question, *self.describe(), is_given=yes, no="nothing was changed")
+
+        # Turning off a node's filtering takes a separate consent: --open, or the answer to a question of its own.
         effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
         return opened
 
@@ -405,7 +411,7 @@ class Rollout:
     def _close_instead(self, error: CommandError, *, yes: bool) -> NoReturn:
         """Raise the `error`, but first offer to apply only those parts of the file that take access away.
 
-        Those are the *closing* for the nodes' settings, and the *withdrawal* for their guests.
+        There are two such parts: `closing` tightens the nodes' settings, and `withdrawal` takes rights from guests.
         """
         if not self.may_fall_back:
             error.add_note("Nothing was changed.")
@@ -455,9 +461,9 @@ class Rollout:
     def carry_out(self, opened: Collection[str]) -> None:
         """Make the planned change, which may turn off the filtering of the `opened` nodes.
 
-        Guests lose their rights before any setting changes, and gain new ones afterwards. Raises CommandError if the
-        change has to stop. With `may_fall_back`, the nodes that are still unchanged first get the part of the change
-        that takes access away.
+        There are three phases: guests lose their old rights, the nodes' settings change, and guests gain their new
+        rights. Raises CommandError if the change has to stop. Before raising, a rollout that `may_fall_back` still
+        takes access away on the nodes that haven't got their new settings.
         """
         self.serving.obtain_keys()
         self.serving.record()  # the nodes note the file's guests, and any revocations that they have missed
@@ -466,7 +472,7 @@ class Rollout:
         try:
             # Stop if a node whose guests are to change has failed.
             self.session.require(self.serving.plans, "a guest may still have its tunnel")
-            self.serving.prepare()
+            self.serving.prepare()  # start or stop the guests' interfaces whose routes are about to change
             if self.settable:
                 self._roll_out(opened)
         except CommandError as error:
@@ -532,8 +538,9 @@ class Rollout:
         """Change these nodes at the same time, and test the tunnels. Raises CommandError if a node fails, or if the
         change may have broken a tunnel.
 
-        A node rolls back if it loses any tunnel, since it can't know why. If it turns out that the lost peers have only
-        fallen asleep, we send the settings again.
+        A node that loses a tunnel can't know why, so it rolls back, and counts as failed. The peer may merely have gone
+        offline at that moment, as a laptop does when it sleeps. If that explains all losses, the failed nodes get the
+        settings again. `may_open` are the nodes whose filtering may be turned off.
         """
         self._send_settings(turn, may_open)
         losses = watch.await_recovery(turn, self.applied)
@@ -642,7 +649,7 @@ def plan(
             if rollout.obstacles:
                 raise CommandError(rollout.obstacles[0])
             session.require(selection.logins, "the plan is incomplete")
-            if not words:
+            if not words:  # the plan is for the whole mesh, so the file must not omit any node
                 census.require_all_listed(rollout.nodes.values(), file.inventory)
             rollout.members.require()
 

@@ -89,7 +89,8 @@ class Signing:
         pooled = pool_statements(nodes.values(), inventory.owner_keys, net)
         record = key.read_record(net)
 
-        # Remember the name of each key even if it seems revoked, because one node alone may know of that (F-118).
+        # Remember the name of each key, even of a revoked one. Perhaps only one node has that revocation, and then
+        # `revoke NAME` must still find the key, in order to tell the others (F-118).
         for signed in pooled:
             statement = read_statement(signed)
             if isinstance(statement, Certificate):
@@ -121,24 +122,27 @@ class Signing:
         return unaware
 
     def choose_address(self, name: str, reserved: Iterable[Address] = ()) -> Address:
-        """Return the address for a new node: the one in the file, or else the one that it had before a rebuild, or else
-        one that follows from its name. Raises CommandError if none is free."""
+        """Return the address for a new node. Raises CommandError if none is free.
+
+        The address in the file comes first. Next is the one that the node had before a rebuild, and last one that is
+        derived from its name. Those two must not be `reserved`, or be assigned to another node by the file or an owner.
+        """
         net = self.ledger.net
         fixed = self.inventory.addresses
         if name.lower() in fixed:
             self.check_address(name, fixed[name.lower()])
             return fixed[name.lower()]
 
-        taken = {*self.ledger.list_taken_addresses(name), *fixed.values(), *reserved}
+        unavailable = {*self.ledger.list_taken_addresses(name), *fixed.values(), *reserved}
         former = self._find_former_address(name)
-        if former is not None and former not in taken and former in net:
+        if former is not None and former not in unavailable and former in net:
             return former
 
         # An address that the nodes merely say is in use is avoided, unless no other is left.
         claimed = self._list_used_addresses(name)
-        address = find_free_address(net, name, taken.union(claimed))
+        address = find_free_address(net, name, unavailable.union(claimed))
         if address is None:
-            address = find_free_address(net, name, taken)
+            address = find_free_address(net, name, unavailable)
         if address is None:
             raise CommandError(f"all addresses that follow from the name {name} are taken; give it one in the file")
         return address
@@ -201,9 +205,12 @@ class Signing:
     ) -> None:
         """Decide to approve a node, and to revoke any other key that was approved under its name.
 
-        Pass `former_name` for a node that changes its name or address; then no key is revoked. If an owner has signed
-        the same approval already, that is delivered again instead; with `countersign`, only the user's own signature
-        counts. Raises CommandError if the name, a key or the address conflicts with what has been signed.
+        For a node that changes its name or address, pass its present name as `former_name`. No key is revoked then.
+
+        If any owner has signed the same approval already, we deliver that again instead of signing a new one. With
+        `countersign`, we only do so if that owner is the user.
+
+        Raises CommandError if the name, a key or the address conflicts with what has been signed.
         """
         key = encode_key(public_key)
         self.ledger.check_keys(name, public_key, gossip_key)
@@ -245,9 +252,11 @@ class Signing:
     def approve_in_place(self, name: str, node: Running, former_holders: Mapping[Address, str] = {}) -> None:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
-        `former_holders` are the names that earlier owners have approved, by address. The node may have chosen its
-        address itself, so this adds a warning if it was another node's, or was neither assigned to the node nor derived
-        from its name. Raises CommandError if the node isn't set up for this mesh.
+        The node may have chosen its present address itself, so we add a warning in two cases: an earlier owner has
+        approved the address for another node, or nobody has assigned it and it isn't derived from the node's name.
+        `former_holders` has the names that earlier owners have approved, by address.
+
+        Raises CommandError if the node isn't set up for this mesh.
         """
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
@@ -262,7 +271,7 @@ class Signing:
         if former_holder is not None and former_holder != name:
             self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holder)}")
         elif not is_assigned and not is_derived(node.net, name.encode(), address):
-            usual = derive(node.net, name.encode(), 0)
+            usual = derive(node.net, name.encode(), attempt=0)
             self.warnings.append(f"{name} has chosen the address {address} itself; its name would give it {usual}")
 
         self.approve(name, node.public_key, node.gossip_key, certified_address or address)
@@ -270,8 +279,9 @@ class Signing:
     def _revoke_other_keys(self, name: str, key: str) -> None:
         """Decide to revoke the valid keys of a name, apart from `key`.
 
-        A key that is also approved for another name is spared. Otherwise, a thief with an owner's key could approve a
-        victim's key under this name, and so trick us into revoking it.
+        A key that is also approved for another name is spared, because of this attack: someone who has stolen an
+        owner's key approves the key of db1 under the name web1 too. When we later approve a rebuilt web1, we would
+        revoke all older keys of web1, and so lock out db1.
         """
         valid_keys = self.ledger.find_keys(name) - self.ledger.find_revoked()
         for old_key in sorted(valid_keys - {key}):
@@ -317,8 +327,10 @@ class Signing:
     ) -> list[SignedStatement]:
         """Ask the user, and then sign and record the decisions, if there are any. Further `lines` go into the record.
 
-        `reach` says what the new names will reach. It is shown first, because it may be long enough to push the
-        decisions off the screen. Raises CommandError if the user declines, or no node has our key as an owner.
+        `reach` describes the access that the rules will give to the new names. It is shown first, because it may be
+        long enough to push the decisions off the screen. The `notes` are shown below the decisions.
+
+        Raises CommandError if the user declines, or if no node has our key as an owner.
         """
         if not self.decisions:
             return []

@@ -139,8 +139,10 @@ def take_survey(
 ) -> Survey:
     """Log in to the nodes that the `words` select, have them test their tunnels, and test their guest-endpoints.
 
-    `waived` are the words of --allow-drift, and `restrict` may drop facts before anything acts on them. A selected node
-    that fails gets a report. Raises CommandError if one fails that was only needed to ask the members without a login.
+    `waived` are the words of --allow-drift. `restrict` may drop facts before anything acts on them.
+
+    If a selected node fails, its report says so. But if the `words` select only members without a login, we log in to
+    the other nodes just to ask about those members. Raises CommandError if one of those other nodes fails.
     """
     file = project.read_trusted()
     inventory = file.inventory
@@ -346,7 +348,8 @@ def _explain_other_endpoints(survey: Survey) -> None:
 def _quote_problems(survey: Survey) -> None:
     """Quote each node's problems and warnings, starting with the nodes whose firewall is closed.
 
-    When a node is down, all the others complain about it in slightly different words, so we quote only the first.
+    When a node is down, all the others complain about it in slightly different words. So we skip a problem if it is
+    only about nodes that are down, and an earlier node has already complained about each of them.
     """
     down = survey.find_down()
     firewalled = survey.find_firewalled()

@@ -38,7 +38,7 @@ def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> Susp
         addresses.append(inventory.addresses[name.lower()])
     if inventory.net:
         # If a colleague has approved the node, our record lacks its address, so derive the default from its name.
-        addresses.append(derive(inventory.net, name.encode(), 0))
+        addresses.append(derive(inventory.net, name.encode(), attempt=0))
 
     hosts = [str(address) for address in addresses]
     if name in inventory.guest_nets:

@@ -20,7 +20,7 @@ TURN_SIZES: Final = (1, 8, 16, 32, 48)
 def list_redundant_groups(nodes: Iterable[Facts]) -> list[set[str]]:
     """Return the groups of two or more `nodes` that stand in for each other: the relays, and each subnet's gateways.
 
-    The healthy gateways of a subnet form a group of their own too, because the others can't take over from them.
+    A subnet's healthy gateways also form a second group, because an unhealthy gateway can't stand in for them.
     """
     groups: defaultdict[Hashable, set[str]] = defaultdict(set)
     for node in nodes:
@@ -46,8 +46,11 @@ def _is_relay(settings: Mapping[str, str]) -> bool:
 def choose_turn(stages: Iterable[Sequence[str]], groups: Collection[set[str]], number: int) -> list[str]:
     """Return the nodes to change in the turn with this `number`, counting from 0.
 
-    `stages` has the nodes that still wait. A node may share its turn with one of an earlier stage, but never goes
-    before it. The turn never has all of one of the `groups`, which come from `list_redundant_groups`.
+    `stages` are the nodes that still wait, divided by priority. We fill the turn from the first stage, and only go on
+    to the next if the whole stage is in the turn.
+
+    Each of the `groups` is a set of nodes that stand in for each other, such as the relays. One of them must stay in
+    service, so we skip a node if its whole group would otherwise be in the turn.
     """
     size = TURN_SIZES[min(number, len(TURN_SIZES) - 1)]
     turn: list[str] = []

@@ -215,8 +215,8 @@ class _Upgrade:
     def _try_release(self, name: str, watch: TunnelWatch) -> Answer:
         """Have a node run the release on trial, and return its last answer, which is "done" if it keeps the release.
 
-        We only confirm the release if we can log in afresh. If the nodes that depend on this one lose tunnels, we undo
-        the upgrade and raise CommandError.
+        Once the node runs the release, we test the tunnels if other nodes depend on this one. If the release may have
+        broken any, we undo the upgrade and raise CommandError. Otherwise we tell the node to keep the release.
         """
         host = self.session.hosts[name]
         version = self.release.version
@@ -246,7 +246,8 @@ class _Upgrade:
             else:
                 answer = self._await_step(name, "confirming the release", "keep")
 
-        if must_undo:  # raise outside `noting`, since its note is about an interrupted trial
+        # Raise this outside the block above. Its note is for an interrupted trial, and this trial has ended.
+        if must_undo:
             terminal.quote(name, answer.remarks)
             self._raise_cancellation(name, losses, watch)
         return answer

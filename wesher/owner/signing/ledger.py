@@ -123,7 +123,7 @@ class Ledger:
             )
         self.check_name(name)
 
-        # A node with two names would survive the revocation of one.
+        # Refuse a second name for this key, because a node with two names would survive the revocation of one.
         holders = {holder for signed_key, holder in self.list_names() if signed_key == key}
         other_name = min(holders - {name}, default=None)
         if other_name:
@@ -154,7 +154,7 @@ class Ledger:
             else:
                 valid_tokens.append(token)
 
-        signed_addresses = set(self.record.keys)
+        signed_addresses = set(self.record.keys)  # `keys` maps each address to the key that was signed for it
         signed_addresses.update(certificate.address for certificate in self.statements.certificates)
         used_networks = set(used)
         used_networks.update(map(ip_network, signed_addresses))
