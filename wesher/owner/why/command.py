@@ -26,9 +26,10 @@ def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
     file = project.read_trusted()
     arguments = Arguments.parse(file.inventory, source, target)
     with project.open_session() as session:
-        witnesses = Witnesses(session, file)
+        witnesses = Witnesses(session, file)  # the nodes that we ask; `meet` logs in to some, and reads their facts
         witnesses.meet(arguments.list_ends(file.inventory))
-        if not census.list_running(witnesses.facts):  # any other node knows the members, and which of them are down
+        if not census.list_running(witnesses.facts):
+            # Neither end has answered, so ask all nodes. Any of them can tell us who is in the mesh, and who is down.
             witnesses.meet(list(file.inventory.nodes))
         question = resolve(arguments, file.inventory, witnesses.list_nodes())
         findings = Walk(witnesses, question).run()

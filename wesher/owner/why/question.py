@@ -35,7 +35,7 @@ class Arguments(NamedTuple):
         try:
             port = parse_port(port_text)
         except ValueError:
-            port = 0
+            port = 0  # invalid, so it gets the error below
         if not host or not port:
             raise CommandError("write DESTINATION:PORT with a port number from 1 to 65535, such as db1:5432")
 
@@ -122,7 +122,7 @@ def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Me
         nodes[name.lower()] = Member(name=Name(name), state="absent")
 
     running = census.list_running(facts)
-    for member in census.list_others(running.values(), ()):
+    for member in census.list_others(running.values(), known=()):
         key = member.name.raw.lower()
         if key in nodes:  # keep the spelling that we have
             nodes[key] = replace(member, name=nodes[key].name)

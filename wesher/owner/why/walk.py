@@ -288,12 +288,13 @@ class Walk:
         return [_summarize(leg, "service", f"{question.target} accepts a connection from {far}")]
 
     def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
-        """Yield the steps by which the hub passes the guest's packets on."""
+        """Yield the steps by which the hub (the node that serves the guest) passes the guest's packets on to `far`."""
         hub = self.question.entrance.name
         running = self.witnesses.get_running(hub)
         if running is None:
             return
 
+        # If the destination is in a subnet that the hub has a route to, check that it forwards this guest there.
         served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
         address = self.question.subnet_host
         if served is not None and address is not None:
