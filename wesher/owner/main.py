@@ -169,7 +169,9 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
         **other_arguments: Any,
     ) -> None:
         release_files: list[str] = []
-        if releases:  # a shell expands `--release wesher-*.run` so that all files but the first are among the HOSTS
+        if releases:
+            # If the shell expands `--release wesher-*.run` to several files, click takes only the first as the option's
+            # value, and the others as HOSTS.
             hosts, release_files = _separate_releases(hosts)
         choices = adding.Choices(
             releases=(*releases, *release_files),
@@ -509,7 +511,8 @@ def invite(
     elif prefix is None:
         invitations.invite(project, inviter)
     else:
-        invitations.invite_machines(project, inviter, prefix, addresses, expires or 0, yes=yes)
+        expires_at = expires or 0  # 0 means never
+        invitations.invite_machines(project, inviter, prefix, addresses, expires_at, yes=yes)
 
 
 @cli.command()

@@ -111,9 +111,9 @@ class _Pipes:
         """Move one chunk through each pipe that is ready, and return whether any was. Close those that are done."""
         if not may_wait:
             timeout_s = 0.0
-        elif self._selector.get_map():
+        elif self._selector.get_map():  # some pipe is still open
             timeout_s = _POLL_INTERVAL_S
-        else:
+        else:  # all pipes are closed, so we only wait for the child to exit
             timeout_s = _EXIT_POLL_INTERVAL_S
         ready = self._selector.select(timeout_s)
 
