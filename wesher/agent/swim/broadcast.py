@@ -61,8 +61,8 @@ class BroadcastQueue:
                 bytes_left = room - len(item.data)
                 position += 1
             else:
-                # Skip the messages that have been sent equally often and are too long as well. The queue is sorted by
-                # transmits and then by negative length, so a binary search finds the next one to try.
+                # This message is too long. The queue is sorted by (transmits, -length), so jump to the first one that
+                # has as many transmits and fits into `room`, or failing that, to the first one with more transmits.
                 position = bisect_left(self._in_order, (item.transmits, -room), position + 1)
 
         for item in taken:

@@ -54,18 +54,22 @@ class SwimConfig:
         intervals speed up detection, while a longer suspicion lets slow members refute it. docs/internals/timing.md has
         the measurements."""
         return cls(
-            probe_interval=0.7,  # the wait for the first probe varies most between failures
-            # a probe takes 1.4 s: intermediaries are asked at 0.5 s, and ack by 1.1 s or nack by 1.3 s
+            # The interval is short, because the wait for the first probe is what varies most between failures.
+            probe_interval=0.7,
+            # A probe lasts two intervals, 1.4 s. Intermediaries are asked at 0.5 s, and ack by 1.1 s or nack by 1.3 s.
             probe_overlap=2,
-            probe_timeout=0.5,  # a round trip of 300 ms, and 200 ms for jitter
-            # 3.5 s for up to 10 members, 7 s for 100: a member that reads 2.5 s late can still refute
+            # This allows for a round trip of 300 ms, and 200 ms of jitter.
+            probe_timeout=0.5,
+            # A suspicion lasts 3.5 s with up to 10 members, and 7 s with 100. A member 2.5 s late can still refute it.
             suspicion_mult=5,
-            suspicion_max_timeout_mult=4,  # a single accuser waits 4 times as long, unless three others confirm
-            # members that gossip missed are informed within 30 s; with 100 members the interval is 45 s
+            # With a single accuser, it lasts 4 times as long, unless three others confirm it.
+            suspicion_max_timeout_mult=4,
+            # Members that gossip has missed are informed within 30 s. With 100 members, the interval grows to 45 s.
             push_pull_interval=15.0,
+            # News reaches 100 members in four rounds of gossip.
             gossip_interval=0.2,
-            gossip_nodes=4,  # reaches 100 members in four rounds
-            # longer than the push/pull interval, because a push/pull could bring back a forgotten member
+            gossip_nodes=4,
+            # This must exceed the push/pull interval, because a push/pull could bring back a forgotten member.
             gossip_to_the_dead=60.0,
             stream_timeout=10.0,
         )

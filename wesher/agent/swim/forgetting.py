@@ -102,6 +102,7 @@ class ForgetStore:
             name: stored for name, stored in self._messages.items() if not is_expired(stored, seconds_since_2020)
         }
         if known is None and len(self._messages) >= MAX_FORGET_MESSAGES:
+            # A forget message's incarnation is the time of the command, so the lowest is the oldest.
             oldest = min(self._messages.values(), key=lambda stored: stored.incarnation)
             if oldest.incarnation >= message.incarnation:
                 return False

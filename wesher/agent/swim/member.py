@@ -104,8 +104,9 @@ class Identity:
         if self.is_hidden:
             return True  # a ping for its advertised address would have arrived at the overlay address
 
-        # A cloud translates the advertised address to `self.local_ip`, so pings for both arrive here. Only those from
-        # inside the private network can be meant for `self.local_ip` itself.
+        # This is a cloud server, whose advertised address is translated to `self.local_ip`. So a ping arrives here
+        # whichever of the two it was sent to. One from a private address may have been sent to `self.local_ip`. Ignore
+        # such a ping while members are checking that this node has left its former address (`is_moving`).
         is_from_inside = source_ip is not None and source_ip.is_private
         return self.is_moving and is_from_inside
 

@@ -66,17 +66,24 @@ def decide_alive(
     last_ended_incarnation: int = 0,
     is_holder_gone: bool = False,
 ) -> Decision:
-    """Return the action for an alive message. `last_ended_incarnation` is the one recorded for its name
-    (ended_incarnations.py), or 0. `is_holder_gone` means that no member of that name answers at the known address."""
+    """Return the action for an alive message.
+
+    known                     the table's entry for the name in `message`, if there is one
+    last_ended_incarnation    the incarnation at which a forgotten member of that name died or left
+                              (ended_incarnations.py); 0 if there is no such record
+    is_holder_gone            no member of that name answers at the address in `known`
+    """
     if (is_self and is_leaving) or is_ahead_of_clock(message.incarnation, seconds_since_2020):
         return Decision.IGNORE
 
     if known is None:
         if message.incarnation > last_ended_incarnation:
             return Decision.ACCEPT
-        if message.incarnation > 0:  # then `last_ended_incarnation` is a real record, and the message is outdated
+        # The member has died or left since this incarnation. Tell it so, in case it is back with a lower one.
+        if message.incarnation > 0:
             return Decision.REPLY_DEAD
-        return Decision.IGNORE
+        return Decision.IGNORE  # incarnation 0 is never accepted, and there may be no death on record to reply with
+
     if (message.addr, message.port) != (known.addr, known.port):
         return _decide_alive_elsewhere(known, message, is_self=is_self, is_holder_gone=is_holder_gone)
     if is_self:
@@ -84,6 +91,10 @@ def decide_alive(
 
     if message.incarnation > known.incarnation:
         return Decision.ACCEPT
+
+    # The incarnation is too low to accept. But if a dead or left member has other metadata now, it may have restarted
+    # and counted from the beginning again. Tell it that it counts as dead: it will refute that with a higher
+    # incarnation, which this node can accept. An attacker who has merely replayed an old message gains nothing.
     has_restarted = not known.is_live and message.meta != known.meta
     return Decision.REPLY_DEAD if has_restarted else Decision.IGNORE
 

@@ -163,7 +163,8 @@ class Membership:
             self._members.put(replace(self.me, incarnation=self._next_incarnation()))
         self._members.put(replace(self.me, meta=meta))
 
-        # The host may still hold the old address, so ignore pings for that for a while (`is_for_former_address`).
+        # Members accept the new address once pings to the old one go unanswered. But the host may still hold the old
+        # address, so ignore those pings for MOVE_S (`Identity.is_for_former_address`).
         if self._identity.local_ip is not None:
             self._identity.is_moving = True
             self._address_change.checks_end_at = now + MOVE_S
@@ -352,7 +353,7 @@ class Membership:
                 self._on_conflict_with_member(known, message, now, is_certified=is_certified)
             case Decision.REFUTE:
                 self._refute_announcement(message, is_certified=is_certified)
-            case Decision.REPLY_DEAD:
+            case Decision.REPLY_DEAD:  # if the member is running, it will refute this with a higher incarnation
                 accuser = self._identity.name
                 reply = Dead(ended_incarnation, message.node, accuser) if known is None else known.as_dead(accuser)
                 self._reply_dead(message, reply, source, now)
@@ -413,22 +414,23 @@ class Membership:
         return is_newer and self._is_same_node(known.meta, message.meta)
 
     def on_answer_from(self, source: Endpoint, message: Alive, now: float) -> None:
-        """Revive a member that counts as gone, but has just answered a push/pull at `source`. `message` is what it has
-        said about itself."""
+        """Help a member to rejoin if this node regards it as gone, but it has just answered a push/pull at `source`.
+        `message` is the member's announcement of itself in that answer."""
         known = self._members.get(message.node)
         ended_incarnation = self._get_ended_incarnation(message.node, now)
         if known is None and ended_incarnation >= message.incarnation:
-            # The member has been forgotten, and needs a higher incarnation to return. Accuse it, so that it refutes
-            # that with a higher one. Send a suspicion to `source`, because its advertised address may be out of reach.
-            # In case UDP is blocked, also list it as dead in the next push/pull.
+            # The member has been forgotten, and can return only with a higher incarnation. A member raises its
+            # incarnation to refute an accusation, so accuse it in two ways: by a datagram now, and in case UDP is
+            # blocked, in the next request to join it. Use `source`, as the advertised address may be unreachable.
             member = Member.from_alive(message, now)
             to = self._outbox.address(member)._replace(endpoint=source)
             self._outbox.send_exactly(to, Suspect(ended_incarnation, message.node, self._identity.name))
             self._outbox.add_to_next_join(source, replace(member, incarnation=ended_incarnation, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
-            # The member itself has answered at the address in the table, so no other node holds its name there. With
-            # `is_holder_gone`, a new address in `message` is accepted without waiting for a probe of the old one to
-            # fail. It might never fail: a server that has learned its public address still answers at its private one.
+            # The member is dead or has left. If `message` has a new address, `_on_alive` would normally wait until the
+            # old one, `source`, stops answering, in case another node holds the name there. Skip that wait, because it
+            # is the member itself that has answered there. It may also go on answering for good, as a server does at
+            # its private address after it has begun to advertise its public one.
             self._on_alive(message, now, is_holder_gone=True)
 
     def recall_requester(self, request: PushPull, now: float) -> Member | None:
@@ -487,7 +489,7 @@ class Membership:
         self._outbox.broadcast(message.node, message)
 
         if known is None or not known.is_live:
-            del self._prober.missed_pings[member.name]  # they may have gone to a former address
+            del self._prober.missed_pings[member.name]  # those pings may have gone to a former address
             self._events.append(MemberJoined(member))
         elif (known.meta, known.state) != (member.meta, member.state):  # a live member's address never changes
             self._events.append(MemberUpdated(member))
@@ -619,15 +621,15 @@ class Membership:
             return
         self._outbox.send_only(Member.from_alive(message, now), reply)
 
-        # The announcement may come from a member that is still running if its incarnation is the last one known here.
-        # With certificates, assume so for any incarnation, because the one in `reply` may stem from a forged message.
+        # Could the member still be running? Yes, if it has announced the very incarnation that counts as dead here. In
+        # a mesh with certificates, assume so in any case: a forged message may have raised the incarnation on record.
         may_be_running = message.incarnation == reply.incarnation or self._requires_certificates
         is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
         is_forgotten = self._members.get(message.node) is None
 
-        # This node has no tunnel to a forgotten member, so the reply may not arrive, least of all at a hidden one. Also
-        # send a suspicion to another member, the messenger. Members that still think the forgotten one alive will pass
-        # the suspicion on to it.
+        # This node has no tunnel to a forgotten member, so the reply may be lost, especially if the member is hidden.
+        # So also send a suspicion of it to a third member, the messenger, to be gossiped. Those that still regard the
+        # forgotten member as alive will then deliver the suspicion to it.
         if is_forgotten and (may_be_running or is_hidden):
             messenger = self._choose_messenger(source)
             if messenger is not None:

@@ -95,8 +95,9 @@ class NameTakeovers:
     def on_holder_answered(self, name: str, now: float, *, is_current: bool = True) -> Alive | None:
         """Record that the member that holds `name` has answered a probe of its old address.
 
-        A takeover for the same endpoint is accepted after REQUIRED_ANSWERS: remove it, and return its announcement.
-        In any other case, return None, and schedule another probe or drop a takeover that would expire before then.
+        Usually that blocks the takeover: return None, and schedule another probe, or drop the takeover if it would
+        expire before then. But if the takeover is for the holder's own endpoint, the holder itself has returned. After
+        REQUIRED_ANSWERS, remove such a takeover, and return its announcement for the caller to accept.
 
         An answer is counted only if `is_current`: the probe carried the holder's latest leave or death, so the holder
         has had the chance to refute it."""

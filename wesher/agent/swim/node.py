@@ -580,8 +580,8 @@ class Node:
     ) -> None:
         """Handle the messages of a member's packet. Skip any pings beyond MAX_PINGS_PER_PACKET, and stop once
         MAX_UNSIGNED_NODES of its announcements have been refused as not signed."""
-        # A hidden node learns from the answer to its ping that a member has restarted. The ack must be one that a probe
-        # is waiting for, because a stranger can replay old ones. Check that now, since handling the ack ends the probe.
+        # The packet that answers a hidden node's ping may show that the sender has restarted. A stranger can replay old
+        # packets, so that counts only if a probe is waiting for the ack. Check now, as handling the ack ends the probe.
         is_answer_to_hidden_node = self.identity.is_hidden and self._has_awaited_ack(messages)
 
         pings = 0
@@ -672,7 +672,7 @@ class Node:
             self._push_pull_scale = min(1.0, 2 * self._push_pull_scale)
             self._push_pull_at = now + self._push_pull_scale * self._compute_push_pull_interval()
             is_idle = self._schedule.is_idle(now)
-            if self._schedule.idleness.take_push_pull(is_idle=is_idle):
+            if self._schedule.idleness.take_push_pull(is_idle=is_idle):  # an idle node skips most push/pulls
                 self._start_push_pull(now)
 
         self._finish_leave_if_done(now)
@@ -958,11 +958,11 @@ class Node:
         self._on_stream_results(results, now)
 
     def _choose_any_partner(self, now: float) -> Member | None:
-        """Return a random alive member for a public node's push/pull, sparing hidden ones that are resting."""
+        """Return a random alive member for a public node's push/pull, sparing hidden ones that need no contact."""
 
         def is_suitable(member: Member) -> bool:
             is_other = member.state is NodeState.ALIVE and member.name != self.identity.name
-            return is_other and not self._schedule.is_left_alone(member, now)
+            return is_other and not self._schedule.needs_no_contact(member, now)
 
         return self._members.choose(is_suitable)
 

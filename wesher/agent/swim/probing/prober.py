@@ -195,12 +195,13 @@ class Prober:
     def _record_ack(self, probe: Probe, ack: Ack, source: Endpoint, now: float) -> None:
         """Record what an ack shows about the probed member: its round trip, its cluster key, whether it answers
         directly, and whether it is idle."""
-        # An ack is in time if no intermediary has been asked yet, and then only the member can have sent it. Asking
-        # the intermediaries sets `indirect_ping_at` to infinity.
+        # Has the ack come directly from the member, or through an intermediary? There are three signs of a direct one:
+        # 1. It is in time: no intermediary has been asked yet. Asking them sets `indirect_ping_at` to infinity.
+        # 2. It comes from the address at which the member is pinged.
+        # 3. It has a payload, which intermediaries don't forward. This identifies a hidden member's ack, which comes
+        #    from another address, its router's.
         is_in_time = probe.indirect_ping_at < inf
         is_from_its_address = is_in_time or self._is_from_member(probe.name, source)
-        # A hidden member's direct ack comes from another address, its router's. It is recognized by its payload,
-        # because intermediaries forward acks without one.
         is_direct = is_from_its_address or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
 
         if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
@@ -402,6 +403,8 @@ class Prober:
             self._outbox.send_exactly(to, ack, *news)
         else:  # `to` is the sender's advertised address, for which the address book may know a detour
             self._outbox.send_only(to, ack, *news)
+
+        # If the sender has been missing this node's pings, it may be reachable where its own ping came from.
         self._try_source(ping.source_node, source)
 
     def _try_source(self, name: str, source: Endpoint) -> None:
@@ -433,8 +436,8 @@ class Prober:
         if not is_from_hidden:
             return []
 
-        # A member that keeps missing this node's direct pings must reopen its tunnel to this node. It is told so only
-        # at this exact count: if the misses go on, the cause may be a closed port, which it can do nothing about.
+        # A member that has missed MAX_MISSED_PINGS direct pings is accused, so that it reopens its tunnel to this node.
+        # The test is `==` on purpose: if the misses go on, the cause may be a closed port, which the member can't fix.
         has_become_unreachable = self.missed_pings[name] == MAX_MISSED_PINGS
         known = self._members.get(name)
         is_alive = known is not None and known.state is NodeState.ALIVE

@@ -99,27 +99,31 @@ class ProbeSchedule:
     def _take_public_turn(self, now: float) -> tuple[Member | None, bool]:
         """Do `take_turn` for a public node: return the member to probe, if any, and whether a new round has begun.
 
-        Skip the hidden members that can be left to their watchers, the public members that probe them regularly. If
-        that leaves nobody, probe one of them anyway, unless it is idle and this node has no news for it."""
+        A hidden member's turn is skipped if its watcher, the public member that probes it regularly, covers it."""
         own_name = self._identity.name
         member, is_new_round = self._members.next_probe(own_name)
-        # Each member that has a watcher may be skipped twice: at the end of a round, and again in the next.
+
+        # Advance to a member that no watcher covers, but give up after two skips for each watched member. The search
+        # can meet a member twice: at the end of one round, and again in the next.
         for _ in range(2 * len(self._watcher_by_name)):
-            if member is None or not self._can_leave_to_watcher(member, now):
+            if member is None or not self._is_covered_by_watcher(member, now):
                 break
             member, has_wrapped = self._members.next_probe(own_name)
             if has_wrapped:
                 is_new_round = True
 
-        if member is not None and member.name in self._idle_names and self.is_left_alone(member, now):
+        # If the search has given up, `member` is covered as well. The last line still returns it for a probe, unless it
+        # is idle and this node has no news for it.
+        if member is not None and member.name in self._idle_names and self.needs_no_contact(member, now):
             return None, is_new_round
         return member, is_new_round
 
     def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
         """Do `take_turn` for a hidden node: return the member to probe, if any, and whether a new round has begun.
 
-        To save traffic, it probes nobody in the intervals after a probe of a public member, rarely probes while it is
-        idle, and leaves other hidden members to their watchers, the public members that probe them regularly."""
+        To save traffic, this node probes nobody in three cases: it has just probed a public member; it is idle, and has
+        probed recently; or the turn falls to a hidden member that is covered by its watcher, the public member that
+        probes it regularly."""
         if self._interval_number <= self._skip_through_interval:
             return None, False
         if self._is_too_soon_for_idle_probe(now):
@@ -128,7 +132,7 @@ class ProbeSchedule:
         member, is_new_round = self._members.next_probe(self._identity.name)
         if is_new_round:
             self._rounds_begun += 1
-        if member is None or self._can_leave_to_watcher(member, now):
+        if member is None or self._is_covered_by_watcher(member, now):
             return None, is_new_round
 
         # `member` will be probed now, so put off the next probe.
@@ -162,10 +166,11 @@ class ProbeSchedule:
         has_watcher = self.find_watcher(self._identity.name) is not None
         return has_watcher and not self.idleness.is_alert(now) and not self._members.gone
 
-    def is_left_alone(self, member: Member, now: float) -> bool:
-        """Return whether a member can be left to its watcher, and this node has no news that it could have missed."""
+    def needs_no_contact(self, member: Member, now: float) -> bool:
+        """Return whether this node has no reason to contact `member`: a watcher covers the member's probes, and this
+        node has no news that the member could have missed."""
         self._follow_table()
-        return self._can_leave_to_watcher(member, now) and not self.idleness.is_alert(now)
+        return self._is_covered_by_watcher(member, now) and not self.idleness.is_alert(now)
 
     def find_watcher(self, name: str) -> Member | None:
         self._follow_table()
@@ -206,9 +211,9 @@ class ProbeSchedule:
     def _get_watch_intervals(self, *, is_idle: bool) -> int:
         return self._idle_watch_intervals if is_idle else WATCH_INTERVALS
 
-    def _can_leave_to_watcher(self, member: Member, now: float) -> bool:
-        """Return whether a member is *resting*, which means that its turn may be skipped: it is alive, has a watcher,
-        and has answered in its turn within the last RESTING_ROUNDS."""
+    def _is_covered_by_watcher(self, member: Member, now: float) -> bool:
+        """Return whether the probes of `member` can be left to its watcher: the member is alive, has a watcher, and has
+        answered in its turn within the last RESTING_ROUNDS. The module's docstring calls such a member *resting*."""
         rest_s = RESTING_ROUNDS * len(self._members) * self._interval_s
         is_watched = member.name in self._watcher_by_name and member.state is NodeState.ALIVE
         return is_watched and now < self._answered_at.get(member.name, -inf) + rest_s

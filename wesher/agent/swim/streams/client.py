@@ -211,7 +211,7 @@ class Streams:
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
-        # Mark the request as sent, unless it is a probe's ping. Only reports of a result use this, and a ping has none.
+        # The flag helps to explain a failure when the result is reported. A probe's ping has no such report.
         exchange.is_request_sent = exchange.probe is None
 
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
@@ -279,8 +279,8 @@ class Streams:
     def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
         """Handle the decrypted answer to this node's request, and return what `Node` must merge or report. It comes
         from a member, or from a door that takes this node for a stranger. Raise WireError if it is malformed."""
-        # A door's answer has signatures to verify. Any stranger can make this node run an address check, so an address
-        # check never accepts such an answer.
+        # Verifying the signatures in a door's answer is expensive. A stranger could make this node run address checks,
+        # and reply to each with a door's answer. So in an address check, such a reply isn't treated as one.
         if is_door_answer(plain) and exchange.purpose is not StreamPurpose.ADDRESS_CHECK:
             return self._on_door_answer(stream, exchange, plain, now)
         if self._door is None:
@@ -343,7 +343,7 @@ class Streams:
         may_be_unsealed = isinstance(exchange.report_request, AddressRequest) and was_sent_bare
         match message:
             case ErrorReply(text) if exchange.is_knock and text != RATE_LIMIT_ERROR_TEXT:
-                # A node that can't read a knock has no owner at all.
+                # The other node couldn't read the knock. Every node with an owner can, so it has no owner.
                 return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)
             case ErrorReply():
                 return self._on_answer(stream, exchange, message, now)
@@ -355,11 +355,12 @@ class Streams:
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
     ) -> list[StreamResult]:
-        """Dial again after the other node's door has answered in place of serving the request. Return an empty list if
-        the second attempt has started, and otherwise finish the exchange with a failure."""
+        """Dial again after the other node has treated this one as a stranger: its door (swim/door.py) has sent
+        `answer`, with its certificate, and hasn't served the request. Return an empty list if the second attempt has
+        started, and otherwise finish the exchange with a failure."""
         authority = door.authority
         responder_key = authority.authenticate(answer.chain)  # None unless its certificate is valid
-        if responder_key is not None and responder_key == authority.authenticate(authority.chain):
+        if responder_key is not None and responder_key == authority.authenticate(authority.chain):  # this node's key
             return self._finish(stream, TurnedAway.SAME_KEY)
 
         if authority.chain:
@@ -367,7 +368,7 @@ class Streams:
             is_worth_repeating = responder_key not in (None, exchange.gossip_key)
             next_gossip_key = responder_key
         else:
-            # This node has no certificate. A knock may bring it one, unless that was just tried.
+            # This node has no certificate. Knock, unless that was just tried: the answer may bring it one.
             is_worth_repeating = not exchange.is_knock
             next_gossip_key = None
 

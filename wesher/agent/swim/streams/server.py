@@ -164,6 +164,7 @@ class StreamServer:
                 self._await_report(exchange, request, now)
                 return []
 
+        # Everything else gets the door's answer. A knock may also ask for approval, which goes on the waiting list.
         if read_knock(plain) is None:
             self._counters["not a member"] += 1
         else:
@@ -294,8 +295,10 @@ class StreamServer:
         """Test whether the requester accepts connections: dial its source address and ping it there, unless too many
         checks are running. `served` is the stream on which the request came.
 
-        An answer to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an
-        envelope, because otherwise whoever has forwarded its request could answer in its place."""
+        The check uses TCP, because NAT and firewalls would let a datagram in as a reply to the requester's own.
+
+        If the requester is a member, the ping is sealed for its key. Otherwise an attacker could forward the member's
+        request from the attacker's own address, answer the ping there, and so pass that address off as the member's."""
         if request.source is None:
             return
         to = Endpoint(request.source, self._identity.port)

@@ -108,8 +108,10 @@ class StreamTable:
         report_request: ReportRequest | None = None,
     ) -> int | None:
         """Register an outgoing stream and return its number, or None if there are too many. The caller opens the
-        connection. A ping's stream expires with its probe. There is always room for a knock: they are rare, and a
-        stolen node could otherwise hide its revocation by keeping this node's streams busy."""
+        connection. A ping's stream expires with its probe.
+
+        The limit doesn't apply to knocks, which are rare. This node knocks to learn of revocations, so a stolen node
+        could otherwise hide that it has been revoked, just by keeping all of this node's streams busy."""
         if purpose is not StreamPurpose.KNOCK:
             dialled_count = len(self._by_stream) - len(self._list_accepted())
             if dialled_count >= MAX_STREAMS:

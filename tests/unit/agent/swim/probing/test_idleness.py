@@ -146,7 +146,7 @@ def test_an_ack_that_needed_an_intermediary_alerts_a_hidden_node_and_ends_its_re
     assert not schedule.idleness.is_alert(late_at)
     node.receive_datagram(sealed(Ack(ping.seq_no)), endpoint(3), late_at)
     assert schedule.idleness.is_alert(late_at) is is_hidden
-    assert not schedule.is_left_alone(find_member(node, "b"), late_at)
+    assert not schedule.needs_no_contact(find_member(node, "b"), late_at)
 
 
 @pytest.mark.parametrize("ack", ["in its turn", "late", "out of turn"])
@@ -160,7 +160,7 @@ def test_a_hidden_member_earns_a_rest_only_with_a_timely_ack_in_its_turn(ack: st
     if ack == "late":
         pass_time(node, now := now + LAN.probe_timeout)
     node.receive_datagram(sealed(Ack(ping.seq_no, IDLE_PAYLOAD)), to, now)
-    assert node._schedule.is_left_alone(find_member(node, "b"), now + ALERT_S) is (ack == "in its turn")
+    assert node._schedule.needs_no_contact(find_member(node, "b"), now + ALERT_S) is (ack == "in its turn")
 
 
 def test_a_vain_attempt_to_join_a_lost_node_costs_an_idle_one_no_further_push_pull() -> None:
