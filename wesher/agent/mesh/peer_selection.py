@@ -246,7 +246,7 @@ class _Contest:
         an address that is `reserved` for a retained peer."""
         # First find out who would get their key and name. Only they compete for addresses.
         by_precedence = _sort_by_precedence(self._candidate_peers, self._active_peers)
-        with_key_and_name, _ = _remove_duplicates(by_precedence, {}, _get_key_and_name)
+        with_key_and_name, _ = _remove_duplicates(by_precedence, reserved={}, get_claims=_get_key_and_name)
 
         # Then find the winner of each address. The best claim is put into the dict last, so it overwrites the others.
         worst_claim_first = sorted(with_key_and_name, key=self._rank_address_claim, reverse=True)
@@ -493,9 +493,9 @@ def make_peer(member: Member, policy: Policy, active: Peer | None = None) -> Pee
     peer = build_peer(member.name, member.endpoint.ip, meta, policy.pinned)
     verdict = policy.peer_verdict(peer)
 
-    # Any member can advertise an unusable endpoint for another, which must not cost a certified node its tunnel. So if
-    # such a node is an active peer already, judge it again with LEARNED, which keeps the endpoint that WireGuard has.
-    # paths/tunnel_rules.py won't try the advertised one until the tunnel has fallen silent.
+    # A hostile member could announce an unusable endpoint in a certified node's name, to get that node refused here.
+    # So if the node is an active peer already, judge it again with the placeholder LEARNED, which keeps the endpoint
+    # that WireGuard has. paths/tunnel_rules.py won't try the advertised one until the tunnel has fallen silent.
     has_bad_endpoint = verdict in _ENDPOINT_VERDICTS
     if has_bad_endpoint and _has_same_key_and_address(active, peer) and needs_certificate(policy.pinned, peer.name):
         peer = replace(peer, endpoint=LEARNED)
@@ -587,8 +587,10 @@ def _select_retained(live: Sequence[Peer], retained: Sequence[Peer], max_peers: 
 
     Such conflicts can't be left to the helper. It might prefer the retained peer, which is active already, or refuse a
     live peer whose endpoint is the retained one's overlay address."""
-    unique_peers, _ = _remove_duplicates((*live, *retained), {}, get_unique_attributes)
-    unique_retained = unique_peers[len(live) :]  # all live peers are still in front, since none is a duplicate
+    # The live peers go first, and have no conflicts among themselves. So the result starts with all of them, and the
+    # rest of it is the retained peers that duplicate nothing.
+    unique_peers, _ = _remove_duplicates((*live, *retained), reserved={}, get_claims=get_unique_attributes)
+    unique_retained = unique_peers[len(live) :]
 
     live_endpoints = {peer.endpoint for peer in live}
     live_addresses = {peer.overlay_addr for peer in live}

@@ -127,8 +127,9 @@ class RetainedPeers:
                 self._leaving[name] = expires_at
 
     def _update_adopted(self, known: Mapping[str, Member], active_peers: Mapping[str, Peer], now: float) -> None:
-        """Release the adopted peers that gossip knows by now, and those whose key, address or name another active peer
-        has. Release all of them once gossip has had its time to mention them."""
+        """Stop retaining the adopted peers (from an earlier run of this agent) that gossip knows by now, or whose key,
+        address or name another active peer has. Stop retaining all of them once `_confirm_until` has passed, by when
+        gossip should have mentioned them."""
         if not self._adopted:
             return
         if self._confirm_until is not None and self._confirm_until <= now:

@@ -36,9 +36,9 @@ new address, so that being offline doesn't."""
 def find_revocation_source(event: PushPullFinished) -> RevocationSource | None:
     """Return the source for the member that has answered a push/pull, if an owner has signed it and it isn't hidden.
 
-    The address must be one that the member itself names, inside its envelope. The dialled address alone proves nothing,
-    because an attacker can forward connections from their own address to every member, and stop once they hold every
-    slot."""
+    The address must be one that the member itself names, inside its envelope. The dialled address alone proves nothing.
+    An attacker could listen at an address of their own, and forward each connection to another member. All sources
+    would in time have the attacker's address, and the attacker could then cut them all off at once."""
     certificate = read_chain(event.chain)
     if certificate is None or certificate.token is not None:
         return None

@@ -79,15 +79,16 @@ class RequestedResets:
 
     def __init__(self, get_quiet_since: Callable[[bytes], float]) -> None:
         self._get_quiet_since = get_quiet_since
-        self._granted: dict[bytes, int] = {}  # by public key, the incarnation for which a peer has had its reset
+        # By public key, the incarnation of the request for which a peer has had its reset.
+        self._fulfilled_requests: dict[bytes, int] = {}
 
     def take_due(self, requests: Mapping[bytes, int], statuses: Mapping[bytes, PeerStatus], now: float) -> list[bytes]:
         """Return the public keys of the peers to reset now, so that WireGuard forgets their handshake timestamps.
 
         `requests` has the peers that report their handshakes to this node as unanswered. It maps each one's public key
         to the incarnation of its report."""
-        # Keep only the grants whose request still stands with the same incarnation. Any other is a new request.
-        self._granted = dict(self._granted.items() & requests.items())
+        # Forget a fulfilled request once it is withdrawn. One with another incarnation counts as a new request.
+        self._fulfilled_requests = dict(self._fulfilled_requests.items() & requests.items())
 
         due = []
         for key, incarnation in requests.items():
@@ -96,9 +97,9 @@ class RequestedResets:
                 continue
             # Skip a peer that has had its reset, and a handshake since. Without a handshake it is reset again, because
             # a replay may have brought the old timestamp back.
-            if key in self._granted and status.last_handshake:
+            if key in self._fulfilled_requests and status.last_handshake:
                 continue
             if now >= self._get_quiet_since(key) + MIN_QUIET_S:
                 due.append(key)
-                self._granted[key] = incarnation
+                self._fulfilled_requests[key] = incarnation
         return due

@@ -129,8 +129,9 @@ class Tunnel:
         if working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp:
             return False  # that address drops full-sized packets
 
-        # A malicious member can name an address of its own as the peer's, and forward only gossip from there. So keep a
-        # proven path that uses neither a relay nor TCP. Only a local address of the peer may replace such a path.
+        # A malicious member could name an address of its own as the peer's, forward gossip from there, and drop the
+        # tunnel's packets. So if the tunnel to a certified peer works (`is_proven`) without a relay or TCP, stay on
+        # that path, unless `working` is a local address of the peer.
         is_local_address = working != self.reach.advertised and is_private(working)
         if self.is_proven and not self.path.relay_port and not self.path.is_tcp and not is_local_address:
             return False
@@ -290,8 +291,9 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
     """Apply all the rules to a tunnel. First follow the peer, if it has moved the tunnel to another path. Then switch
     paths or reset the session if the tunnel is silent, has failed a test, has a better path, or has lost its path.
 
-    `reach` is what gossip knows now, and `delay_s` how long the peer gets to act first. Gossip has *news* if the peer
-    has become live, or if the address at which it answers has appeared, changed or gone."""
+    `reach` is what gossip knows now, and `delay_s` how long this end waits for the peer to act first, so that their
+    handshakes don't cross. Gossip has *news* if the peer has become live, or if the address at which it answers has
+    appeared, changed or gone."""
     is_peer_back = reach.is_live and not tunnel.reach.is_live
     has_news = is_peer_back or (reach.is_live and reach.working != tunnel.reach.working)
     tunnel.reach = reach
@@ -365,8 +367,8 @@ def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: 
     if reach.advertised is None and not is_hidden:  # the peer is hidden and this node is public
         return
 
-    # A tunnel between public nodes may carry relayed tunnels, which are cut off whenever it tries a relay itself. To
-    # make that rare, `is_patient` has such a tunnel search for a wider path less often.
+    # Other nodes' relayed tunnels may run through a tunnel between two public nodes. They are cut off whenever that
+    # tunnel itself tries a relay. To make this rare, `is_patient` has it search for a wider path less often.
     may_carry_others = not is_hidden and reach.advertised is not None
     path_by_endpoint = _find_alternative_paths(reach, relays)
     best_endpoint = tunnel.narrow.choose(current, path_by_endpoint, now, is_patient=may_carry_others)
@@ -441,8 +443,8 @@ def _has_peer_punched(tunnel: Tunnel, around: Surroundings) -> bool:
 
 
 def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
-    """Keep a path that was punched through the NATs, unless there is a better one, it is no longer needed, or
-    `Paths.end_punch` has given it up."""
+    """Keep a path that was punched through the NATs, unless there is a better one, `Paths.end_punch` has given it
+    up, or this node has no more use for it."""
     is_given_up = tunnel.is_punch_over
     tunnel.is_punch_over = False
 
@@ -453,7 +455,8 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
         tunnel.silence.stop()
 
     former_relay_path = relays.find_path(tunnel.session_relay)  # can take the tunnel back without a new session
-    # A hidden node needs the punched path if gossip offers no direct one, or if the path counts for more than gossip.
+    # Only a hidden node has a use for a punched path. It has one if gossip offers no direct path, and also if the path
+    # works and the peer is certified (`is_proven`), because what gossip offers instead may be forged.
     is_needed = is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)
 
     if tunnel.has_better_path:
@@ -487,9 +490,9 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
         tunnel.leaves_at = min(tunnel.leaves_at, leaves_at)
 
     # A peer that moves to a relay has usually found the direct path dead, so postpone the next try of that path.
-    # There are two exceptions. One is that gossip has news about the peer. The other concerns a hidden node, whose peer
-    # may just have restarted and lost its endpoint. Only a direct handshake can show that, and this node hasn't tried
-    # one yet if the peer moved while a test packet was unanswered.
+    # Don't postpone it if gossip has news about the peer, or if this hidden node hasn't really tried the direct path.
+    # That happens when the peer restarts, loses this node's endpoint, and moves to a relay while this node is still
+    # waiting for the answer to a test packet. The direct path may be fine then, but only a handshake can show it.
     has_moved_to_relay = was_direct and tunnel.path.relay_port
     is_direct_path_untried = around.is_hidden and tunnel.has_moved_in_test
     if has_moved_to_relay and not has_news and not is_direct_path_untried:
@@ -597,7 +600,7 @@ def _move_to_better_path(tunnel: Tunnel, now: float) -> None:
     was_working = tunnel.silence.verdict is Verdict.WORKS
 
     tunnel.postpone_retry(now)
-    tunnel.left_path = tunnel.path
+    tunnel.left_path = tunnel.path  # to fall back on if the better path fails
     if was_indirect:
         tunnel.tried_paths.add(better_path)  # keeps the tunnel in doubt until a reply arrives
 

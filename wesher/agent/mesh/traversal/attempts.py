@@ -41,7 +41,8 @@ MAX_EARLY_DEATHS: Final = 3
 """A path that dies sooner this many times in a row is given a rest, or it would keep interrupting the tunnel."""
 
 DRAIN_S: Final = 0.05
-"""A relayed packet that the signal has overtaken must arrive before the endpoint is set, or it would undo that."""
+"""How long an end waits after the relay's signal, so that relayed packets that are still under way can arrive. If one
+arrived after the direct endpoint was set, WireGuard would switch back to the relay."""
 
 HEAD_START_S: Final = 0.1
 PROBING_S: Final = 0.2  # on top of the round trips and the helpers' work
@@ -76,7 +77,7 @@ class _Option(NamedTuple):
     """One attempt of the series, before it is timed."""
 
     endpoint: Endpoint  # the peer's
-    first_sender: Offer | None  # the offer of the end that gets a head start, if either does
+    head_start_offer: Offer | None  # the offer of the end that gets a head start, if either does
 
 
 @dataclass(slots=True)
@@ -128,6 +129,8 @@ class Schedule:
         # Each failure moves on to the next option, and the series starts over after the last.
         self._failures = failures % len(options)
         option = options[self._failures]
+
+        # Note how long `on_failed` is to wait if this attempt fails too.
         is_last_option = self._failures == len(options) - 1
         if is_last_option:
             self._delay_after_failure_s = PUNCH_REST_S
@@ -159,15 +162,15 @@ class Schedule:
         only share IPv6, that is tried three times."""
         options = []
         if own_offer.ipv6 and peer_offer.ipv6:
-            options.append(_Option(Endpoint(*peer_offer.ipv6), first_sender=None))
+            options.append(_Option(Endpoint(*peer_offer.ipv6), head_start_offer=None))
         if not own_offer.ipv4 or not peer_offer.ipv4:
             return options * 3
 
-        for first_sender in self._list_first_senders(own_offer, peer_offer):
-            options.append(_Option(Endpoint(*peer_offer.ipv4), first_sender))
+        for head_start_offer in self._list_head_start_offers(own_offer, peer_offer):
+            options.append(_Option(Endpoint(*peer_offer.ipv4), head_start_offer))
         return options
 
-    def _list_first_senders(self, own_offer: Offer, peer_offer: Offer) -> list[Offer | None]:
+    def _list_head_start_offers(self, own_offer: Offer, peer_offer: Offer) -> list[Offer | None]:
         """Return the offer of the end that gets the head start in each attempt over IPv4, by the module's table."""
         if own_offer.sends_first != peer_offer.sends_first:
             eager_offer = own_offer if own_offer.sends_first else peer_offer
@@ -178,24 +181,24 @@ class Schedule:
 
 
 def _time_attempt(option: _Option, own_offer: Offer, peer_offer: Offer) -> Attempt:
-    """Return this end's part in an attempt: when to start and stop sending, in seconds after the relay's signal.
-
-    With the signal, the relay pauses the packets between the two ends. The attempt lasts until that pause is over."""
-    # `setup_ms`, the time that an end's helper needs, is doubled here and below, because it varies most on a busy host.
+    """Return this end's part in an attempt. The relay signals both ends, and pauses the packets between them. This end
+    starts to send `delay_s` after the signal, and stops when the pause is over, `pause_s` after the signal."""
+    # One end may get a head start. It includes `setup_ms`, the time that an end's helper needs to set an endpoint.
+    # That time is doubled, here and below, because it varies most on a busy host.
     head_start_s = 0.0
-    if option.first_sender is not None:
-        head_start_s = HEAD_START_S + 2 * option.first_sender.setup_ms / 1000
+    if option.head_start_offer is not None:
+        head_start_s = HEAD_START_S + 2 * option.head_start_offer.setup_ms / 1000
 
-    # The end that is nearer to the relay gets the signal sooner, and waits for half the difference of the round trips.
-    signal_lead_ms = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2
-    wait_for_peer_s = signal_lead_ms / 1000
-    if option.first_sender is peer_offer:
-        wait_for_peer_s += head_start_s
-
+    # The length of the pause, which is the same at both ends. It begins with DRAIN_S, in which the last relayed packets
+    # arrive, and leaves time for both round trips to the relay and for the slower helper.
     slower_setup_ms = max(own_offer.setup_ms, peer_offer.setup_ms)
-    overhead_ms = own_offer.round_trip_ms + peer_offer.round_trip_ms + 2 * slower_setup_ms
-    pause_s = min(DRAIN_S + head_start_s + PROBING_S + overhead_ms / 1000, MAX_PAUSE_S)
+    overhead_s = (own_offer.round_trip_ms + peer_offer.round_trip_ms + 2 * slower_setup_ms) / 1000
+    pause_s = min(DRAIN_S + head_start_s + PROBING_S + overhead_s, MAX_PAUSE_S)
 
-    latest_start_s = pause_s - PROBING_S
-    delay_s = min(DRAIN_S + wait_for_peer_s, latest_start_s)
+    # This end's delay. If it is nearer to the relay, it gets the signal sooner, by half the difference of the round
+    # trips. It waits until the peer has the signal too, and then for any head start of the peer's.
+    wait_for_peer_s = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2 / 1000
+    if option.head_start_offer is peer_offer:
+        wait_for_peer_s += head_start_s
+    delay_s = min(DRAIN_S + wait_for_peer_s, pause_s - PROBING_S)  # always leave time to probe
     return Attempt(option.endpoint, delay_s=delay_s, pause_s=pause_s)
