@@ -146,7 +146,7 @@ class HolePuncher:
             is_attempt_running = pair.attempt_ended is not None
             reason = RelayReason.TRYING if is_attempt_running else pair.reason
             wait_s = pair.schedule.retry_at - now
-            if wait_s > 0 and reason is not RelayReason.DECLINED:
+            if wait_s > 0 and reason is not RelayReason.DECLINED:  # waiting doesn't help if the peer has --no-direct
                 explanations[pair.name] = reason, round(wait_s, 1)
             else:
                 explanations[pair.name] = reason, None
@@ -235,7 +235,8 @@ class HolePuncher:
         outcome = await self._negotiate(pair)
         if isinstance(outcome, Attempt):
             has_succeeded = await self._punch(pair, outcome)
-            # The reason is shown only while the tunnel is relayed. After a success, that means the path has been lost.
+            # `reason` explains why the tunnel is relayed, and isn't shown while it is direct. So after a success, set
+            # it for when the tunnel is relayed again, which will mean that the direct path has been lost.
             pair.reason = RelayReason.LOST if has_succeeded else RelayReason.FAILED
         else:
             pair.reason = outcome
@@ -310,8 +311,8 @@ class HolePuncher:
         pair.schedule.attempted_at = pair.signalled_at
         punch_at = pair.signalled_at + attempt.delay_s
 
-        # If the helper sets the endpoint after `late_at`, a failure is this host's own fault. Read the helper's usual
-        # time (`setup_s`) before the punch, because a slow punch would raise it.
+        # If the helper sets the endpoint after `late_at`, a failure is this host's own fault. Work that time out before
+        # the punch: `setup_s` is how long the helper has taken recently, so a slow punch could raise its own limit.
         margin_s = PROBING_S / 2
         allowed_setup_s = 2 * self._path_monitor.setup_s
         late_at = punch_at + margin_s + allowed_setup_s
@@ -367,8 +368,9 @@ class HolePuncher:
         if pair.located is not None and is_nat_endpoint(pinned, *pair.located):
             endpoints[pair.located.ip.version] = pair.located
 
-        # Offer no IPv4 endpoint if this node's router forwards WireGuard's port to a neighbour. The router would use
-        # that port for this node's packets to the peer, and then deliver here what the peer sends to the neighbour.
+        # Offer no IPv4 endpoint if this node's router forwards WireGuard's port to a neighbour. If this node sent to
+        # the peer, the router would use that same port as the source. It would then take the peer's packets for the
+        # neighbour to be replies, and deliver them to this node.
         if 4 in endpoints and self._path_monitor.is_behind_forwarding_router(endpoints[4].ip):
             del endpoints[4]
 

@@ -88,7 +88,7 @@ class PathMonitor:
     ) -> None:
         pinned = local_node.session.pinned
         self.lock = asyncio.Lock()
-        self.setup_times_s = deque([0.0], maxlen=3)
+        self.setup_times_s = deque([0.0], maxlen=3)  # never empty, so that there is always a median
         self.usage = TunnelUsage(node, gossip)
 
         self._gossip = gossip
@@ -134,7 +134,7 @@ class PathMonitor:
         self._keepalives_sent_at = -inf
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
 
-        self._caught_up: set[str] = set()  # the relays over TCP that `_catch_up` has done its push/pull with
+        self._caught_up: set[str] = set()  # the relays with which a push/pull was started once TCP reached them
         self.carriers = Carriers(
             local_node,
             node.keyring,
@@ -175,7 +175,7 @@ class PathMonitor:
             asyncio.get_running_loop().call_later(next_opening_at - now, self._request_sync)
 
         keys_over_tcp = self._paths.list_carried()
-        self._catch_up([peer for peer in peers_with_paths if peer.public_key in keys_over_tcp])
+        self._push_pull_with_new_tcp_relays([peer for peer in peers_with_paths if peer.public_key in keys_over_tcp])
 
         updated_peers: dict[str, Peer | None] = dict.fromkeys(changes)  # a name that gets no peer below stays None
         for peer in self.carriers.assign(peers_with_paths, keys_over_tcp):
@@ -206,6 +206,7 @@ class PathMonitor:
         peers = [self._wanted[name] for name in names_to_route]
         reaches = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names_to_route}
         relays = self._list_relays(names_to_route)
+        # `gone` removes only those of `former_keys` that no peer in `peers` has.
         return self._paths.choose(peers, reaches, relays, now, is_hidden=is_node_hidden, gone=former_keys)
 
     def _record_changes(self, changes: Mapping[str, Peer | None], rejected_names: Collection[str]) -> None:
@@ -581,7 +582,7 @@ class PathMonitor:
 
         return heapq.nsmallest(MAX_CARRIED_RELAYS, candidates, key=rank)
 
-    def _catch_up(self, carried: Iterable[Peer]) -> None:
+    def _push_pull_with_new_tcp_relays(self, carried: Iterable[Peer]) -> None:
         """Do a push/pull with each relay once gossip gets through its carrier. Until then, all datagrams were lost."""
         working = self._node.working_addresses
         reached = {peer.name for peer in carried if working.get(peer.name) == peer.overlay_addr}
