@@ -204,10 +204,10 @@ def _check_same_network(interface: str) -> None:
 async def _open_session_unless_stopped(
     config: AgentConfig, saved: SavedState, helper: HelperClient, signals: Signals
 ) -> HelperSession | None:
-    """Open the session with the helper, or return None if a signal stops this process first.
+    """Open the session with the helper, or return None if a stop signal cuts the wait short.
 
-    A signal only cuts the wait short if the helper runs separately from this agent, and isn't stopping too. In all
-    other cases, the session is opened regardless.
+    A signal does so when the helper runs separately from this agent, and stays up. If the helper isn't separate, or is
+    stopping too, this function waits for the session in spite of the signal.
     """
     opening = asyncio.create_task(open_session(config, saved, helper))
     stopping = asyncio.create_task(signals.stop_requested.wait())

@@ -277,8 +277,9 @@ class GossipTransport:
     ) -> _Result:
         """Return the result of an exchange with `to`. `start` begins one attempt at it, given the current time.
 
-        If an identical exchange is running, just wait for that one. But if one of its callers has been cancelled, start
-        another attempt too, because the kernel may by now be waiting many seconds to repeat the earlier SYN."""
+        If an identical exchange is running, just wait for that one. The exception is an exchange that an earlier caller
+        has given up waiting for (`is_abandoned`). Its connection is probably stuck, and the kernel may not repeat the
+        SYN for many seconds. So start another attempt alongside it."""
         key = _ExchangeKey(kind, to, request, member_name)
         exchange = self._exchanges.setdefault(key, _Exchange(self._loop.create_future()))
         if exchange.running_attempts == 0 or exchange.is_abandoned:
@@ -429,7 +430,7 @@ class GossipTransport:
                 if receivers is not None:  # the datagram is meant for the relay
                     for receiver in receivers:
                         self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
-                    return len(data) >= MIN_DATA_BYTES  # no packet of WireGuard's is shorter
+                    return len(data) >= MIN_DATA_BYTES  # anything shorter is junk, since WireGuard never sends it
 
         if local_ip is not None and local_ip not in ALL_ON_LINK.values():
             self._arrivals[endpoint.ip] = local_ip  # replies must come from this address
