@@ -108,8 +108,8 @@ class OriginalSearch:
 
         Other nodes are asked in rounds until that is clear. The rules are in this module's docstring.
         """
-        # If tunnels are left from the last run, this host is the original: a copy has just booted, so it has none.
-        # Asking would even mislead, because the traffic in those tunnels would look like that of another host.
+        # A copy has just booted, so it has no tunnels. If there are any from the last run, this host is the original.
+        # Asking would even mislead: members would report the traffic in those tunnels, as if another host had sent it.
         if await self._helper.read_status():
             return False
 
@@ -119,6 +119,7 @@ class OriginalSearch:
         give_up_at = monotonic() + patience_s
         previous: _Answers = {}
 
+        # Go on only while there is somebody to ask.
         while self._core.config.join or self._core.known_nodes.nodes:
             chain_before = self._ownership.chain
             answers = self._drop_outvoted(await self._ask(previous))
@@ -151,8 +152,11 @@ class OriginalSearch:
         return any(self._lists_key(view) or self._shows_original(ip, view) for ip, view in answers.items())
 
     async def _ask(self, previous: Collection[Address]) -> _Answers:
-        """Ask several nodes for their members and for their tunnel to this node's name, among them those that answered
-        in the `previous` round. Return the answers that arrive in time, including refusals."""
+        """Ask several nodes for their member list, and for the state of their tunnel to the node with our name.
+
+        The nodes that answered in the `previous` round are asked again. Return the answers that arrive in time. A node
+        that turns this one away has answered too.
+        """
         config = self._core.config
         contacts = [contact.ip for contact in await resolve_contacts(config, self._core.gossip.dialler)]
         addresses = dict.fromkeys((*previous, *self._original_addresses, *contacts, *self._sample_remembered()))

@@ -151,6 +151,8 @@ class KeyRotation:
     def _describe_key(self, key: HeldKey, holders: KeyHolders) -> dict[str, Any]:
         """Return one entry of `keys` in the answer to `wesher key list`."""
         role = self._local_node.keys.get_role(key)
+        # A member advertises only its few most important keys. If its list is full, it may hold a retiring key
+        # without showing it.
         undetermined = []
         if role is KeyRole.RETIRING:
             undetermined = holders.get_undetermined_members(key.fingerprint)
@@ -309,11 +311,13 @@ class KeyRotation:
             return is_saved
 
     def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
-        """Return the key to encrypt with: the primary key, or the one that a lagging member last answered with.
+        """Return the key to encrypt with. That is the primary key, unless a live member couldn't decrypt with it.
 
-        A live member lags if it lacks the primary key, and so couldn't decrypt with it. That happens if a new key was
-        sent to this node alone. This node waits at most MAX_SWITCH_DELAY_S for such members, because a hostile member
-        can invent nodes that never get the key. Go nodes never get a new key, so they count as lagging without a limit.
+        Such a member is lagging, and this node then uses the key with which that member last answered. Two kinds lag:
+
+        Go nodes                           They never get a new key, so they count for as long as they are live.
+        members without the primary key    The key may have been sent to this node alone. They only count for
+                                           MAX_SWITCH_DELAY_S, since a hostile member can invent nodes that lack it.
         """
         may_still_wait = monotonic() < self._switch_deadline
         holders = self._find_key_holders()
@@ -334,6 +338,7 @@ class KeyRotation:
         return find_key_holders(self._node.members(), admitted_nodes)
 
     def _take_log_slot(self, what: object) -> bool:
+        """Return whether the rate limit allows the message identified by `what`, and if so, count it as logged."""
         return self._log_limit.allow(what, monotonic())
 
     def _is_exempt_from_expiry(self, key: HeldKey) -> bool:
@@ -345,8 +350,8 @@ class KeyRotation:
     def _age_keys(self) -> None:
         """Deduct the elapsed time from each key, and drop those that have expired, which wakes `run`.
 
-        A key is *needed*, and doesn't expire, while it is the one with which a known node last answered. That node may
-        be absent, and lack the newer keys. The list of needed keys is refreshed at most once per MIN_APPLY_INTERVAL_S.
+        A key doesn't expire while some known node last answered with it, because that node may be absent and lack the
+        newer keys. `_needed_fingerprints` lists these keys, and is refreshed at most once per MIN_APPLY_INTERVAL_S.
         """
         now = monotonic()
         before = self._local_node.keys
@@ -364,7 +369,8 @@ class KeyRotation:
     def _report_changes(self, keys: ClusterKeys) -> None:
         """Log and record how `keys` differ from those of the last call.
 
-        This isn't done as each record arrives, because only the last record of a push/pull shows which key is in use.
+        A push/pull brings one record for each key, and only after the last one is it clear which key is in use. That is
+        why changes are reported here, and not as each record arrives.
         """
         before = self._logged_keys
         self._logged_keys = keys
@@ -373,8 +379,8 @@ class KeyRotation:
 
         known_keys = {key.key for key in before.held}
         for key in keys.held:
-            is_pending = key.key not in known_keys and key.phase is KeyPhase.INSTALLED
-            if is_pending and self._take_log_slot(("coming", key.fingerprint)):
+            is_new_and_unused = key.key not in known_keys and key.phase is KeyPhase.INSTALLED
+            if is_new_and_unused and self._take_log_slot(("coming", key.fingerprint)):
                 log.info("cluster key %s: received, not in use yet", key.fingerprint.hex())
 
         dropped = {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}

@@ -71,7 +71,7 @@ class StatementExchange:
 
         self._logged_problem = ""
         self._ignored: dict[str, tuple[float, bytes]] = {}  # unapproved nodes by name: when last heard of, metadata
-        self._turned_away: dict[str, float] = {}  # when each node last disagreed about the owner, by name or address
+        self._owner_disagreements: dict[str, float] = {}  # when each node last disagreed, by name or address
 
     # --- problems
 
@@ -166,7 +166,8 @@ class StatementExchange:
             return ""
 
         name = self._node.identity.name
-        if any(name.startswith(token.prefix) for token in ownership.statements.tokens):
+        is_name_reserved_for_token = any(name.startswith(token.prefix) for token in ownership.statements.tokens)
+        if is_name_reserved_for_token:
             return Fault.NEEDS_TOKEN.encode()
         return Fault.NOT_SIGNED_HERE.encode()
 
@@ -208,8 +209,8 @@ class StatementExchange:
         return [name for name in names if name in remembered_names and name not in live_names]
 
     def _list_recent_disagreements(self, now: float) -> dict[str, float]:
-        """Return the entries of `_turned_away` that are less than IGNORED_EXPIRY_S old."""
-        return {name: at for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S}
+        """Return the entries of `_owner_disagreements` that are less than IGNORED_EXPIRY_S old."""
+        return {name: at for name, at in self._owner_disagreements.items() if now - at < IGNORED_EXPIRY_S}
 
     def _list_live_names(self) -> set[str]:
         return {member.name for member in self._node.get_live_others()}
@@ -242,11 +243,9 @@ class StatementExchange:
             self._ignored[name] = now, meta
 
     def on_turned_away(self, endpoint: Endpoint, reason: TurnedAway) -> None:
-        """Handle a failed exchange with `endpoint`: if the `reason` is a disagreement about the owner, record that.
+        """Record that the node at `endpoint` disagrees about the owner, if that is the `reason` for a failed exchange.
 
-        The record serves to explain an absence. It is kept under the name of each missing permanent member at that
-        address. If there is none and this node is alone, it is kept under the address. Otherwise the host is a stranger
-        and isn't recorded. Nor is a revoked node, which is expected to disagree.
+        The record later explains why a member is missing, or why this node is alone.
         """
         is_same_owner = reason in (TurnedAway.NOT_ACCEPTED, TurnedAway.SAME_KEY)
         if is_same_owner:
@@ -254,11 +253,12 @@ class StatementExchange:
         ip = str(endpoint.ip)
         nodes_there = [node for node in self._known_nodes.nodes if ip in (node.gossip_addr, node.proven_addr)]
         if any(is_revoked(node.meta, self._ownership.statements.revoked) for node in nodes_there):
-            return
+            return  # a revoked node is expected to disagree
 
         now = monotonic()
-        self._turned_away = self._list_recent_disagreements(now)
+        self._owner_disagreements = self._list_recent_disagreements(now)  # drops the old ones
 
+        # Record the disagreement for each permanent member that is missing at this address.
         live_names = self._list_live_names()
         missing_names = [
             node.name
@@ -266,9 +266,11 @@ class StatementExchange:
             if node.meta and node.name not in live_names and not is_transient(node.meta)
         ]
         for name in missing_names:
-            self._turned_away[name] = now
+            self._owner_disagreements[name] = now
+
+        # Any other host is a stranger. It only matters while this node is alone, and is then recorded by its address.
         if not missing_names and not live_names:
-            self._turned_away[ip] = now
+            self._owner_disagreements[ip] = now
 
     # --- statements
 
@@ -317,10 +319,11 @@ class StatementExchange:
     def _on_merged(self, candidates: Sequence[SignedStatement], *, is_from_command: bool) -> None:
         """Gossip and report the `candidates` that the merge has accepted, and wake `run` to apply them.
 
-        A command's statements are always news, because nobody else has them yet. So are up to MAX_NEWS from another
-        node. More mean that this node is just catching up, so it neither gossips them nor reports approvals.
+        Statements count as news if they come from a command, because nobody else has them yet, or if there are at most
+        MAX_NEWS. A larger batch means that this node is just catching up with what the others know. Only news is
+        gossiped, and only its approvals are reported.
 
-        Revoked members are always reported, and evicted at once, before gossip can tell them anything else.
+        Revoked members are always reported. They are also evicted at once, before gossip can tell them anything else.
         """
         new_statements = [signed for signed in candidates if self._ownership.has_statement(signed)]
         decoded = [read_statement(signed) for signed in new_statements]
@@ -332,9 +335,9 @@ class StatementExchange:
         revoked_keys = {statement.public_key for statement in decoded if isinstance(statement, Revocation)}
         if revoked_keys:
             self._report_revocations(revoked_keys)
-            # A revoked node may be recorded under its address, so forget all disagreements about the owner. Those that
-            # still apply are recorded again at the next dial.
-            self._turned_away.clear()
+            # A revoked node is expected to disagree about the owner, so that must no longer be reported. Its entry may
+            # be under an address instead of its name, so clear them all. The next dial restores those that still apply.
+            self._owner_disagreements.clear()
 
         self._node.evict_refused(monotonic())
         self._changed.set()
@@ -375,7 +378,8 @@ class StatementExchange:
                     self._node.evict_refused(monotonic())
                     self._changed.set()
                 await self._revoke_in_helper()
-                self._log_own_problem()  # this node may have moved to the address that was signed for it
+                # Even without a new statement, this node becomes approved by moving to the address in its certificate.
+                self._log_own_problem()
 
     async def _apply(self) -> None:
         """Pass revocations to the helper, save, and advertise this node's certificate."""
@@ -390,7 +394,7 @@ class StatementExchange:
         """Send the helper the revocations that it lacks. Any that it can't store are sent again later."""
         async with self._revoking:
             previous_error = self._helper_error
-            self._helper_error = 0
+            self._helper_error = 0  # an errno, or 0 as long as the helper refuses nothing
             for key, signed in list(self._ownership.statements.revoked.items()):
                 if key in self._revoked_in_helper:
                     continue
