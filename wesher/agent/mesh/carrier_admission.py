@@ -88,6 +88,7 @@ class HandshakeLimit:
         The sender is the carrier's peer if WireGuard has confirmed that, and otherwise the network that the carrier
         comes from. All unconfirmed carriers also share one limit.
         """
+        # WireGuard only demands cookies while it is under load, so only the handshakes that carry one are limited.
         is_handshake_with_cookie = packet[0] in _HANDSHAKE_TYPES and not packet.endswith(_NO_MAC2)
         if not is_handshake_with_cookie:
             return True
@@ -99,7 +100,8 @@ class HandshakeLimit:
             interval_by_bucket = {_get_network(carrier): SENDER_INTERVAL_S, _ALL_UNCONFIRMED: UNCONFIRMED_INTERVAL_S}
 
         # Each limit is a leaky bucket that holds HANDSHAKE_BURST handshakes, and drains one per interval. The handshake
-        # must fit into each of its buckets before it is added to any.
+        # must fit into each of its buckets before it is added to any. A bucket's level is stored as the time at which
+        # it will be empty, so adding a handshake moves that time one interval ahead.
         new_empty_at = {}
         for bucket, interval_s in interval_by_bucket.items():
             empty_at = max(now, self._empty_at.get(bucket, now))

@@ -149,8 +149,11 @@ class SubnetHealth:
         self._contradictions: int | None = None  # results in a row that contradict `is_silent`; None at first
 
     def on_result(self, *, is_answered: bool) -> bool:
-        """Record the result of a probe, and return whether `is_silent` changed. The first result counts at once."""
-        if self._contradictions is None:
+        """Record the result of a probe, and return whether `is_silent` changed.
+
+        The first result sets `is_silent` at once. Later, it only flips after enough results in a row contradict it.
+        """
+        if self._contradictions is None:  # this is the first result
             self._contradictions = 0
             self.is_silent = not is_answered
             return self.is_silent  # it was False until now

@@ -138,8 +138,9 @@ class InstalledPeers:
         if former_peer is not None:
             if (former_peer.endpoint, former_peer.port) != (peer.endpoint, peer.port):
                 self._former_endpoints.pop(key, None)
-                # `audit` repairs a peer that roams back to the endpoint recorded here. A peer that moves behind a relay
-                # or a NAT gets no such record, because WireGuard may then roam to any path that works.
+                # A late packet from the former endpoint would make WireGuard roam back there. Record that endpoint, so
+                # that `audit` can undo this. A peer that moves behind a relay or a NAT gets no such record, because
+                # WireGuard may then roam to any path that works.
                 if self._moves_to_direct_address(peer):
                     self._former_endpoints[key] = former_peer.endpoint
             if former_peer.overlay_addr != peer.overlay_addr:
@@ -172,8 +173,8 @@ class InstalledPeers:
     def audit(self, statuses: Statuses) -> Audit:
         """Compare WireGuard's peers with ours, and return the differences.
 
-        It is up to the caller to drop the foreign peers. The peers that need a repair are marked as in doubt, so that
-        `list_changed` returns them until they have been set again.
+        It is up to the caller to drop the foreign peers, which another program has added. The damaged, astray and
+        looping peers (see `Audit`) are added to `_in_doubt`, so that `list_changed` returns them until they are set.
         """
         key_by_address = {peer.overlay_addr: key for key, peer in self.active.items()}
         audit = Audit(
@@ -196,8 +197,8 @@ class InstalledPeers:
     def _audit_active_peers(self, statuses: Statuses, lost_addresses: set[Address], audit: Audit) -> None:
         """Record in `audit` which active peers are damaged (missing or changed) or astray (without a usable endpoint).
 
-        Peers with surplus allowed IPs are also marked for a reset. `lost_addresses` are the overlay addresses that no
-        peer has any more, so an endpoint among them is a relay that has gone.
+        Some damaged peers are also marked for a reset. `lost_addresses` are the overlay addresses that no peer has any
+        more. A peer whose endpoint is one of them is still using a relay that has gone.
         """
         for key, peer in self.active.items():
             status = statuses.get(key)
@@ -205,7 +206,8 @@ class InstalledPeers:
             if status is None or status.allowed_ips != allowed_ips or status.keepalive_s != self._pinned.keepalive:
                 audit.damaged.add(key)
             if status is not None and status.allowed_ips - allowed_ips:
-                self._to_reset.add(key)  # otherwise the helper only removes the allowed IPs that it knows of
+                # WireGuard has surplus allowed IPs. Without a reset, the helper only removes those that it knows of.
+                self._to_reset.add(key)
 
             dead_endpoints = lost_addresses
             if key in self._former_endpoints:

@@ -97,8 +97,10 @@ class KnownNodes:
     ) -> None:
         """Record the state of `members`, which is gossip's full list, and forget nodes that have been missing too long.
 
-        `answered` maps each member that has answered a ping at its address to the cluster key of its last answer, or to
-        an empty key (see Node.get_answered_keys). With `changed`, only those names are updated."""
+        answered    for each member that has answered a ping, the cluster key of its last answer. The key is empty if
+                    the member has only answered through intermediaries (see Node.get_answered_keys)
+        changed     the names of the members to update, or None for all
+        """
         by_name = {member.name: member for member in members}
         if changed is None:
             to_record = list(by_name.values())
@@ -192,6 +194,7 @@ class KnownNodes:
         if is_newcomer_transient and not has_answered:  # whoever holds a token can announce any number of these
             return False
 
+        # Drop the most dispensable entry, but only if it is more dispensable than the newcomer.
         newcomer_dispensability = is_newcomer_transient, not has_answered  # as in `_rank_dispensability`
         most_dispensable = max(reversed(self._nodes.values()), key=_rank_dispensability)  # the last among equals
         if _rank_dispensability(most_dispensable) <= newcomer_dispensability:
@@ -241,8 +244,11 @@ def _make_saved_node(member: Member, now: int, answered_key: bytes | None) -> Sa
 
 
 def _update_saved_node(known: SavedNode, member: Member, now: int, answered_key: bytes | None) -> SavedNode:
-    """Return the `known` entry, updated with gossip's view of `member`. `answered_key` is the cluster key of its last
-    answer to a ping, if any."""
+    """Return the `known` entry, updated with gossip's view of `member`.
+
+    `answered_key` is the cluster key of the member's last answer to a ping. It is None if the member hasn't answered,
+    and empty if it has only answered through intermediaries.
+    """
     last_alive_at = known.last_alive_at
     was_alive = known.last_state is LastState.ALIVE
     if member.is_live or was_alive:  # a member that has only just gone counts as alive until now
@@ -252,7 +258,8 @@ def _update_saved_node(known: SavedNode, member: Member, now: int, answered_key:
     if member.state is NodeState.DEAD and known.last_state is LastState.LEFT:
         last_state = LastState.LEFT  # gossip has missed the leave, but other members have reported it (`record_leave`)
 
-    # `wesher join` saves a contact without metadata, at the address at which it has answered.
+    # An entry without metadata is a contact that `wesher join` has saved after it answered at `gossip_addr`. That field
+    # is overwritten below, so keep the address as the proven one.
     proven_addr = known.proven_addr
     if not proven_addr and known.meta is None:
         proven_addr = known.gossip_addr

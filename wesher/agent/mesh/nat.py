@@ -107,7 +107,7 @@ def judge_answers(identity: Identity, findings: Findings, answers: Sequence[Addr
 
     # All answers came over the other IP version, which says little about the advertised address. So this node stays as
     # it is if there is any sign that it can be reached.
-    if findings.witness is None:  # no member's answer has counted so far, so count the first of these
+    if findings.witness is None:  # the member whose answer this node goes by; if there is none yet, take the first
         findings = replace(findings, witness=other_version[0].asked)
     seems_reachable = alternate_ip is not None or _is_translated(identity) or findings.is_dialled
     if seems_reachable:
@@ -167,12 +167,13 @@ def judge_request(identity: Identity, findings: Findings, request: AddressReques
     if dialled == identity.endpoint.ip:
         return Decision(findings)
 
-    # The member has dialled an address that this node doesn't advertise. It may be lying, so this node doesn't take its
-    # word as long as it can ask for a callback instead. It can if the witness, the member whose answer has last
-    # counted, is on the Internet.
+    # The member claims to have dialled an address that this node doesn't advertise, and may be lying. So if possible,
+    # this node asks for a callback instead of believing the claim. That is possible if the member whose answer it last
+    # went by (`findings.witness`) is on the Internet.
     if _can_ask_on_internet(findings.witness, own_ip, facts):
         return Decision(findings, needs_query=is_from_internet)
 
+    # No callback can verify the claim, so believe it unless something speaks against it.
     if not _is_plausible(dialled, own_ip, facts, is_from_internet=is_from_internet):
         return Decision(findings)
     if identity.is_hidden and not is_from_internet:  # neighbours can reach even a hidden node

@@ -37,9 +37,10 @@ MOVE_DELAY_RESET_AFTER_S: Final = 3600.0
 def restore_address_claim(
     saved: SavedState, node_name: str, seconds_since_2020: int, *, is_fixed: bool = False
 ) -> AddressClaim:
-    """Return the saved claim of `node_name`, or a new one if there is none or `--address` has since been added or
-    removed. `is_fixed` says that `--address` is set now. A new claim is then for that address, and otherwise for the
-    first one that is derived from the name.
+    """Return the claim to an overlay address that was saved for `node_name`, or else a new claim.
+
+    `is_fixed` says that `--address` is set. If that option has been added or removed since the save, the claim is new
+    too. A new claim is for the option's address, or without the option, for the first address derived from the name.
 
     A saved time from a wrong clock is replaced by the current time, or the claim would count as the newest forever."""
     saved_node = saved.get_local_node(node_name)
@@ -103,9 +104,12 @@ def find_free_attempts(
 ) -> list[int]:
     """Return the attempts (numbers of the addresses derived from `name`) that this node could move to, best first.
 
-    Their addresses aren't `taken`, the current one, or the net's first or last. The order starts after `current` and
-    wraps around, with two exceptions. `absent` addresses come later, because their members may come back. Addresses in
-    `own_subnets` come last, because members that accept such a subnet refuse them."""
+    Three kinds of address are left out: those that other nodes have `taken`, the current one, and the net's first and
+    last. The order starts after the `current` attempt and wraps around, with two exceptions:
+
+    absent         the addresses of absent members come later, because those members may come back
+    own_subnets    addresses in this node's own subnets come last, because members that accept the subnet refuse them
+    """
     encoded_name = name.encode("ascii")
     current_address = derive(net, encoded_name, current)
 

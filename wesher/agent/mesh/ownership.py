@@ -82,9 +82,10 @@ class Ownership:
         self._current: Certificate | None = None  # the one that this node presents
         self._verified: dict[Certificate, None] = {}  # those whose signatures have been checked, oldest first
 
-        self._today = 0  # in seconds since 2020
+        self._today = 0  # in seconds since 2020; no token expires until `set_wall_clock` sets it
         self._expiries: set[int] = set()  # the expiry times of all certificates that `_verify` has accepted
-        self._expired_callers: dict[str, tuple[int, int]] = {}  # the token's expiry and the last call, by name
+        # The nodes that have called with an expired token, by name: when the token expired, and when they last called.
+        self._expired_callers: dict[str, tuple[int, int]] = {}
 
         self.merge_local(saved)
         # Saved statements that no current owner has signed are only kept to be saved again. `--owner` may be missing or

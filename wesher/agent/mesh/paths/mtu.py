@@ -96,10 +96,11 @@ class Measurement:
         if not self.largest_echo:  # nothing has come back yet, so include a small packet that any path carries
             if self.last_width == WIDE:
                 return [self.mtu, SMALL_BYTES]
-            return [self.mtu, int(self.last_width), SMALL_BYTES]
+            return [self.mtu, int(self.last_width), SMALL_BYTES]  # the path is probably as narrow as last time
 
-        # Search between the largest echo and the MTU, at 1, 2, 4, ... steps above that echo, so that each round finds
-        # one more binary digit of the width. The echo's own size is sent again to confirm it.
+        # Search for the largest size that passes. It lies between the largest echo and the MTU, so try 1, 2, 4, ...
+        # steps above that echo. Each round thereby finds one more binary digit of the size. The echo's own size is sent
+        # again to confirm it.
         sizes = [self.mtu]
         for shift in reversed(range(self.mtu.bit_length())):
             size = self.largest_echo + (STEP_BYTES << shift)
@@ -185,10 +186,11 @@ class Watch:
         return Measurement(mtu, self.width)
 
     def finish(self, width: float | None, endpoint: Address | None, now: float) -> bool:
-        """Record the `width` that a test has measured, or None if it had no result. Return whether there is a result
-        that is valid for `endpoint`, which the tunnel uses now.
+        """Record a test's result, and return whether there is one that applies to the tunnel's current `endpoint`.
 
-        A wide path is reported (in `settled`) at once, and a narrow one after it has been narrow for SETTLED_S."""
+        `width` is the size of the largest packet that passes, WIDE if the MTU does, or None if the test had no result.
+        `settled` is the width to report. It follows a wide result at once, and a narrow one only after SETTLED_S.
+        """
         if endpoint != self.endpoint:  # the tunnel has moved during the test
             self.endpoint = None  # makes the next test due at once
             return False

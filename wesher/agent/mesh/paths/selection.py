@@ -129,8 +129,11 @@ class Paths:
             self._unsettled.add(public_key)
 
     def list_reopenable(self, peers: Collection[Peer], *, is_hidden: bool) -> list[Peer]:
-        """Return the peers for which `start_over` is worth considering: first the relays in use, and then those heard
-        from most recently. Go nodes are left out, and so are the tunnels that only the peer can open."""
+        """Return up to MAX_HURRIED_TUNNELS of `peers` whose tunnels this node could open anew with `start_over`.
+
+        The relays in use come first, and then the peers that were heard from most recently. Go nodes are left out. So
+        are hidden peers, unless this node `is_hidden` too: a public node has to wait for them to open the tunnel.
+        """
         reopenable = []
         for peer in peers:
             reach = self.get_reach(peer.public_key)
@@ -287,17 +290,20 @@ class Paths:
             changed[peer.public_key] = _Wanted(peer, reach[peer.name], relay_by_key.get(peer.public_key))
         former_addresses, new_addresses = self._update_wanted(changed, gone)
 
-        # Collect the public keys of the tunnels that the rules may change.
+        # Collect the public keys of the tunnels that the rules may change: those of changed peers, those that wait to
+        # be opened, are unsettled or are due, and those whose endpoint is an overlay address that has come or gone.
         keys_to_update = {*changed, *self._open_at, *self._unsettled, *self._list_due(now)}
         added_or_removed_addresses = former_addresses ^ new_addresses
         keys_to_update.update(self._list_sending_to(added_or_removed_addresses))
         keys_to_update = self._delay_openings(keys_to_update, now, is_hidden=is_hidden)
 
-        # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
+        # Update the relays' tunnels first. A relay is only used if its own path is direct, so that no tunnel can run
+        # through itself.
         former_relay_paths = self._withdraw_relays(keys_to_update, former_addresses)
         relay_keys = {key for key in keys_to_update if self._can_relay(key)}
         relay_paths = self._update_relays(relay_keys, keys_to_update, now, is_hidden=is_hidden)
 
+        # Then update the other tunnels, which may use those relays.
         usable_relays = Relays(self._relays, self._rank)
         around = Surroundings(usable_relays, self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
         keys_to_update.update(self._wake_for_relay_changes(former_relay_paths, relay_paths, around, now))
@@ -333,7 +339,7 @@ class Paths:
                 tunnel.silence.on_handshake_started(now)
 
             tunnel.is_reset = tunnel.is_urgent = False
-            tunnel.idle_status = None
+            tunnel.idle_status = None  # so that the next `observe` doesn't skip this tunnel
             tunnel.silence.start(now)
             if not tunnel.has_timer:
                 self._timed.discard(key)
@@ -344,8 +350,11 @@ class Paths:
     def _update_wanted(
         self, changed: Mapping[bytes, _Wanted], gone: Iterable[bytes]
     ) -> tuple[set[Address], set[Address]]:
-        """Record the `changed` peers, and forget those that are `gone`, along with their tunnels. Return the overlay
-        addresses that all these peers had, and those that they have now."""
+        """Record the `changed` peers, and forget those that are `gone`, along with their tunnels.
+
+        Return two sets of overlay addresses: those that the `changed` and `gone` peers had before, and those that the
+        `changed` peers have now.
+        """
         former_addresses = set()
         for key in {*gone, *changed}:
             if key in self._wanted:
@@ -355,6 +364,7 @@ class Paths:
         new_addresses = {wanted.peer.overlay_addr for wanted in changed.values()}
         self._overlay -= former_addresses
         self._overlay |= new_addresses
+        # WireGuard may still try to relay through an address that no peer has any more, so remember those.
         self._former_overlay = (self._former_overlay | former_addresses) - self._overlay
 
         unwanted_keys = self._tunnels.keys() - self._wanted.keys()  # includes tunnels left by an earlier agent
@@ -387,10 +397,12 @@ class Paths:
     def _update_relays(
         self, relay_keys: Collection[bytes], keys_to_update: Iterable[bytes], now: float, *, is_hidden: bool
     ) -> set[Path]:
-        """Update the tunnels with `relay_keys`, add the relays that end up on a direct path to `_relays`, and return
-        the paths through those relays.
+        """Work out which of the peers with `relay_keys` can relay now, add them to `_relays`, and return their paths.
 
-        In between, move any tunnel among `keys_to_update` off a narrow path (one that drops full-sized packets)."""
+        A peer can relay if its own tunnel ends up on a direct path. Because that affects the result, this also moves
+        the tunnels in `keys_to_update` off narrow paths (those that drop full-sized packets).
+        """
+        # A relay's own tunnel must not use a relay, so offer it none. For now, count each of these relays as usable.
         without_relays = Surroundings(Relays(), self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
         relays = []
         for key in relay_keys:
@@ -419,7 +431,11 @@ class Paths:
         self, former_paths: set[Path], paths: set[Path], around: Surroundings, now: float
     ) -> list[bytes]:
         """Let waiting tunnels try any new relays, and return the keys of the tunnels to update because relays have come
-        or gone. `former_paths` lead through the relays that were withdrawn, and `paths` through those added since."""
+        or gone.
+
+        `choose` withdraws some relays, and then adds those that are usable now. `former_paths` lead through the first
+        group, and `paths` through the second. A path that is in both belongs to a relay that hasn't changed.
+        """
         lost_addresses = {path.endpoint for path in former_paths - paths}
         affected_keys = self._list_sending_to(lost_addresses)
 
@@ -427,7 +443,7 @@ class Paths:
         new_relays = [self._relays[path.endpoint] for path in paths - former_paths]
         if new_relays:
             for tunnel in self._tunnels.values():
-                tunnel.rests_until = -inf
+                tunnel.rests_until = -inf  # ends the pause that follows when all paths have failed
             affected_keys += self._list_due(now)
 
         # If a new relay is reached over TCP, handshakes may have been lost before that connection was up. Repeat them.
