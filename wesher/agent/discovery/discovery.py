@@ -118,9 +118,9 @@ class MemberDiscovery:
     def _describe_missing_contacts(self) -> list[str]:
         """Return an encoded fault for each contact that doesn't answer or resolve, although the mesh has been found.
 
-        A contact at the address of a remembered member is skipped, since it already shows up as failed or left. That
-        includes the private address of a cloud node, which a token for containers lists even if it is unreachable from
-        here.
+        A contact at any address of a remembered member is skipped, because that member's own state already shows
+        whether it has failed or left. This also covers a cloud node's private address: a token for containers lists
+        that as a contact, although it may be unreachable from here.
         """
         missing_contacts = self._cluster_join.missing_contacts
         if not missing_contacts:
@@ -188,9 +188,11 @@ class MemberDiscovery:
 def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
     """Return remembered members as contacts, with port 0, which stands for this node's own port.
 
-    Public members that haven't left are preferred, then public ones that have. Hidden members are the last resort,
-    since they normally have to call this node. Transient (token-admitted) members are never contacts, because it is no
-    problem if none of them answers; the Reconnector still looks for them.
+    Only the first of these groups that isn't empty is used: the public members that haven't left, all public members,
+    and the hidden ones. Those come last because they normally have to call this node.
+
+    Revoked members are left out. So are transient (token-admitted) ones: contacts that don't answer are reported as a
+    problem, but transient members are expected to vanish. The Reconnector still looks for them.
     """
     nodes = [
         node for node in known_nodes.nodes if node.last_state is not LastState.REVOKED and not is_transient(node.meta)

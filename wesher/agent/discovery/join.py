@@ -85,13 +85,13 @@ class ClusterJoin:
         self._retry_requested = asyncio.Event()
 
         self.contact_fault = Fault.NO_ANSWER if local_node.ownership.needs_approval else Fault.ACCEPTED
-        """Why the last attempt left this node alone. Before `join` has begun, it is usually ACCEPTED, meaning no fault.
+        """Why the last attempt to join has failed. ACCEPTED means that there is no fault.
 
-        A node that lacks approval starts with NO_ANSWER instead. Without a fault, it would look as if a contact had
+        A node that needs approval starts with NO_ANSWER. If it reported no fault, it would seem that a contact had
         already received its request for approval."""
 
         self.contact_endpoints: set[Endpoint] = set()  # as of the last attempt, and without this node's own
-        self._skipped_members: dict[Endpoint, str] = {}  # the live members there that it didn't dial, by endpoint
+        self._skipped_members: dict[Endpoint, str] = {}  # the contacts that were live members, and so not dialled
         self._self_contacts: dict[Contact, Endpoint] = {}  # the contacts that resolve only to this node
         self._missing: dict[Contact, Sequence[Endpoint]] = {}  # the contacts that didn't answer or didn't resolve
 
@@ -156,11 +156,11 @@ class ClusterJoin:
             if is_awaiting_approval:
                 delay_s = min(delay_s, KNOCK_INTERVAL_S)  # an owner may approve this node at any moment
 
-            if member_endpoints:
+            if member_endpoints:  # other nodes have joined this one, so it isn't alone
                 log.debug("no contact has answered yet, retrying in %.1fs", delay_s)
             elif is_turned_away and (needed_approval or ownership.is_refused):
-                # This node was unapproved before the attempt, or is unapproved or revoked now. keys/statements.py
-                # logs that, so no error is needed here.
+                # The cause is that this node is revoked or unapproved, or was unapproved when the attempt began.
+                # keys/statements.py logs that, so no error is needed here.
                 log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)
             else:
                 reasons = _describe_failures(answers, unresolved)
@@ -321,7 +321,9 @@ class ClusterJoin:
                 results = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
                 if _has_any_answered(results.values()):
                     has_answer = True
-                    self.contact_fault = Fault.NOT_ACCEPTED  # set now, without waiting for the silent contacts
+                    # This node is unapproved, so a contact that answers doesn't accept it yet. Report that now,
+                    # without waiting for the silent contacts.
+                    self.contact_fault = Fault.NOT_ACCEPTED
         finally:
             for task in (*joins.values(), retry_request):
                 task.cancel()

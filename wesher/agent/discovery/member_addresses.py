@@ -37,8 +37,8 @@ class MemberAddresses:
         if meta is not None:
             if meta.local_addr is not None and self._may_be_near(meta.local_addr):
                 candidates.insert(0, meta.local_addr)
-            # Add the alternate address, unless the member is hidden. An honest hidden member has none, and a hostile
-            # one could name one to learn where this node's packets come from.
+            # An honest hidden member has no alternate address. A hostile one could name an address that it watches, to
+            # learn where this node's packets come from. So the alternate address of a hidden member is ignored.
             if meta.alternate_addr is not None and not is_hidden:
                 candidates.append(meta.alternate_addr)
         if proven is not None:
@@ -48,7 +48,7 @@ class MemberAddresses:
         for ip in dict.fromkeys(candidates):
             if ip == overlay_addr or not self._has_route(ip):
                 continue
-            if ip == advertised or self._is_usable(ip):
+            if ip == advertised or self._can_be_endpoint(ip):
                 addresses.append(ip)
         return addresses
 
@@ -65,7 +65,7 @@ class MemberAddresses:
         has_own_network = self._identity.local_ip is not None or is_private(source)
         return has_own_network and (is_private(local) or is_same_link(local, source))
 
-    def _is_usable(self, ip: Address) -> bool:
+    def _can_be_endpoint(self, ip: Address) -> bool:
         """Return whether `ip` can be a tunnel's endpoint.
 
         It must not be this host's or a broadcast address. Nor may it be in a remote accepted subnet, where a member

@@ -51,7 +51,8 @@ class MissedLeaves:
     def on_event(self, event: Event) -> None:
         """Note the time if `event` suggests that this node is back from an absence, and wake `run` if that is recent.
 
-        There are two signs of a return: this node has to announce itself again, or a member joins while it is alone.
+        There are two signs of a return. One is that this node has to announce itself again, because it is suspected or
+        has changed. The other is that a member joins while this node is alone.
         """
         match event:
             case LocalNodeSuspected() | LocalNodeUpdated():
@@ -74,7 +75,8 @@ class MissedLeaves:
         node at a time. Never return."""
         while True:
             await self._changed.wait()
-            await asyncio.sleep(QUERY_INTERVAL_S)  # by then, a join has brought in the members that are alive
+            # This pause also gives a join time to bring in the live members, which would otherwise seem to be missing.
+            await asyncio.sleep(QUERY_INTERVAL_S)
             self._changed.clear()
             if not self._is_catching_up:
                 continue
