@@ -97,8 +97,8 @@ class NatDetector:
         """Detect NAT by asking the contacts and some remembered members, unless there is no need.
 
         A Go member can't answer the request, and sends its member list instead. If no member has answered, ask the
-        members in those lists (the referrals). That can't wait until after the join, because Go nodes may then refuse
-        a change of address for a minute.
+        members in those lists (the referrals). They must be asked before the join: once Go nodes know this node's
+        address, they may refuse a change of it for a minute.
         """
         if self._config.is_address_fixed or self._can_join_without_asking:
             return
@@ -223,8 +223,8 @@ class NatDetector:
         # The sort below keeps this random order within a rank, so this node doesn't keep asking a member that lies.
         self._rng.shuffle(candidates)
 
-        # Put one public contact from --join first within its rank. A liar may have given that contact a wrong idea of
-        # its own address, and our request corrects that, because it names the address that we have dialled.
+        # Put one public contact from --join first within its rank. A hostile member may have told that contact a wrong
+        # public address. Our request names the address that we have dialled, so the contact learns the right one again.
         contacts = self._drop_revoked(await self._resolve_contacts())
         public_contacts = [
             ip for ip in contacts if not is_private(ip) and not is_of_this_host(ip) and self._has_route(ip)
@@ -246,7 +246,7 @@ class NatDetector:
         if not addresses:
             return []
 
-        # Remember only the addresses of live members. Any other node may not be up yet, and must be asked again.
+        # Only live members are marked as asked. Any other node may not be up yet, so it must be asked again later.
         self._asked_member_ips.update(ip for ip in addresses if self._is_advertised_by_member(ip))
         has_certificate = bool(self._local_node.ownership.chain)
         self._has_asked_without_certificate = not has_certificate
@@ -376,8 +376,8 @@ class NatDetector:
     def _drop_revoked(self, addresses: Iterable[Address]) -> list[Address]:
         """Return the addresses without duplicates, and without those that only a revoked node is known to have.
 
-        Whoever has stolen that node could forward a request to a member, and both ends would then take the thief for
-        their NAT.
+        An attacker may control the revoked node. If this node asked there, the attacker could forward the request to a
+        real member. Both that member and this node would then mistake the attacker's host for their NAT.
         """
         unique_addresses = list(dict.fromkeys(addresses))
         revoked_keys = self._local_node.ownership.statements.revoked
@@ -385,7 +385,7 @@ class NatDetector:
             return unique_addresses
 
         revoked_addresses = set()
-        honest_addresses = set()
+        honest_addresses = set()  # a revoked node may share its address with one that isn't
         for node in self._known_nodes.nodes:
             if is_revoked(node.meta, revoked_keys):
                 revoked_addresses.add(node.gossip_addr)

@@ -102,6 +102,8 @@ class UplinkMonitor:
             self._is_report_due = True
             return
 
+        # Any change of the sources is reported. The report also says whether the host was away, which is the case if
+        # a former source is gone from the host, or if the host hasn't been seen online for a while.
         has_lost_address = any(source not in sources and not is_of_this_host(source) for source in self._sources)
         was_offline_or_asleep = now >= self._online_at + MIN_ABSENCE_S
         if has_lost_address or was_offline_or_asleep:
