@@ -75,7 +75,7 @@ def format_metrics(
     active_names            the members that have a tunnel
     gossip_errors           the counts of dropped messages and other errors, by reason
     punch_results           the counts of attempts at NAT traversal, by result
-    ignored_nodes           how many nodes this one ignores because its owners haven't approved them
+    ignored_nodes           how many nodes this one ignores because they lack an owner's approval
     """
     errors = [({"reason": reason}, count) for reason, count in sorted(gossip_errors.items())]
     traversals = [({"result": result}, count) for result, count in punch_results.items()]
@@ -101,7 +101,8 @@ def format_metrics(
 
     peers = _select_peers(status["peers"], active_names, max_peers)
     metrics += _list_peer_metrics(peers, active_names, unix_time)
-    if status["node"]["approved"] is not None:
+    has_owner = status["node"]["approved"] is not None
+    if has_owner:
         metrics += _list_approval_metrics(status, ignored_nodes)
     if status["subnets"]:
         metrics.append(_build_gateway_metric(status))

@@ -124,7 +124,8 @@ class PublicFile:
     async def _serve(self, build_view: Callable[[], Awaitable[object]]) -> None:
         """Write a fresh view whenever a user has opened the file, and pause after each.
 
-        No failure may stop the agent, or a user who could cause that failure would have a way to stop it.
+        Any local user can trigger an update. So every exception is caught here, or a user who found a way to cause one
+        could stop the agent.
         """
         try:
             self._write(READY)
@@ -136,6 +137,7 @@ class PublicFile:
                 with suppress(OSError):  # the file system is full, and the reader will give up
                     self._write(encode_view(serial, body))
 
+                # Pause in proportion to the work, so that users can't take up more than a fraction of the agent's time.
                 pause_s = (monotonic() - began_at) * _PAUSE_PER_WORK
                 await asyncio.sleep(min(max(pause_s, _MIN_PAUSE_S), _MAX_PAUSE_S))
         except HelperGone:

@@ -247,8 +247,9 @@ class ControlServer:
 def _is_trusted_client(writer: asyncio.StreamWriter, overlay_net: Network) -> bool:
     """Return whether the client is on this host or came through a tunnel.
 
-    It isn't enough that the client has connected to an overlay address, because a host on the same link can do that
-    too. So the route back to the client must also have that address as its source, as a route into a tunnel does.
+    It isn't enough that the client has connected to this node's overlay address, because a host on the same link can
+    do that too. So the route back to the client is checked as well: a route into a tunnel has the overlay address as
+    its source.
     """
     local_end = writer.get_extra_info("sockname")
     client_end = writer.get_extra_info("peername")

@@ -338,7 +338,8 @@ def build_members(
     if ownership is not None:
         certificates = {certificate.name: certificate for certificate in ownership.statements.certificates}
 
-    # A node that has only answered `wesher join` may not be a member, so it is listed only while this one is alone.
+    # A mere contact is a node that has answered `wesher join`, but hasn't shown up in gossip since. It may not be a
+    # member at all, so it is listed only while this node is alone.
     is_alone = not any(member.is_live and member.name != me.name for member in members)
     names = {*in_gossip, *retained_peers, *certificates}
     for node in remembered.values():
@@ -518,7 +519,7 @@ def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, 
     reason, _ = traversal
     if reason is RelayReason.TRYING:  # the handshake may be older than the endpoint that is being tried
         return _make_path_fields(path=None, reason=RelayReason.TRYING.value)
-    if is_private(ip_address(tunnel["endpoint"])):
+    if is_private(ip_address(tunnel["endpoint"])):  # the two share a network, so no hole had to be punched
         return _make_path_fields("direct", "reachable")
     return _make_path_fields("direct", "punched")
 

@@ -178,6 +178,8 @@ def build_graph(
     own_view = ViewQueryFinished(me.endpoint, nodes=own_entries, handshakes=tuple(own_handshakes))
     all_views = {**views, me.name: own_view}
 
+    # Other members may list live nodes that this one doesn't know. A hostile member could invent any number of those,
+    # so only MAX_UNKNOWN_NAMES are included.
     present_names = {member.name for member in known_members if member.state is not NodeState.LEFT}
     expected_names = present_names | all_views.keys()
     unknown_names = sorted(_list_live_names(all_views.values()) - expected_names)
