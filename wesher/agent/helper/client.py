@@ -200,7 +200,8 @@ class HelperClient:
                 await asyncio.shield(self._pending_reply)
             if self.gone.done():
                 raise HelperGone(self.gone.result())
-            if self._has_sent_bye:  # `wesher status` can ask at any moment, but to the helper this would be a violation
+            if self._has_sent_bye:
+                # `wesher status` can cause a request even now, but the helper's protocol forbids any after BYE.
                 raise HelperRefused(op, ENODEV)
 
             self._has_sent_bye = op is Op.BYE

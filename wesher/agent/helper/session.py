@@ -112,8 +112,11 @@ async def _set_derived_address(
 
 
 async def _read_greeting(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
-    """Return the helper's greeting, logging a warning if it is slow. Raises SessionError if the helper has another
-    version, or if a separate helper closes the connection. If any other helper does, this raises HelperGone."""
+    """Return the helper's greeting, logging a warning if it is slow.
+
+    Raises SessionError if the helper has another version. If the helper closes the connection, raises SessionError if
+    it is a separate service, and HelperGone otherwise.
+    """
     reply = asyncio.ensure_future(helper.read_greeting())
     await asyncio.wait({reply}, timeout=HELPER_WARNING_DELAY_S)
     if not reply.done():  # the service manager may be holding the socket for a helper that keeps failing
@@ -133,8 +136,11 @@ async def _read_greeting(config: AgentConfig, helper: HelperClient) -> PinnedPol
 
 
 def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
-    """Raise SessionError if an option that was passed to the agent has a different value in the helper. A node name
-    that differs from the host name only gets a warning, unless an owner makes that normal."""
+    """Raise SessionError if an option that was passed to the agent has a different value in the helper.
+
+    Also warn if a separate helper gives the node another name than the host's. In a mesh with an owner that is normal,
+    because a node keeps its name when its host is renamed.
+    """
     helper_options = {
         "interface": pinned.interface,
         "overlay-net": pinned.overlay_net,
