@@ -155,9 +155,9 @@ class Agent:
         await core.save_new_identity()
         await self.subnets.probe.check_all()  # so that the first message already advertises the subnets
 
-        # Until NAT detection is done, drop the datagrams that arrive at the overlay address. Members ping a hidden node
-        # there, but a node that has lost its state doesn't know yet that it is hidden. If it answered, they would see
-        # its underlay address and take it for another node with the same name.
+        # Until NAT detection is done, drop the datagrams that arrive at the overlay address. Suppose that this node is
+        # hidden, but has lost its state and doesn't know that yet. The members still ping it at its overlay address.
+        # Its answers would show its underlay address, so the members would take it for another node with the same name.
         core.gossip.ignored_ip = core.local_node.session.address
         await core.gossip.start()
         log.debug("%s is %s", ascii(core.node.identity.name), core.local_node.session.address)
@@ -267,9 +267,10 @@ class Agent:
             await asyncio.sleep(self._config.watchdog_interval / 4)
 
     async def _wait_for_first_tunnel(self) -> None:
-        """Wait up to JOIN_TIMEOUT_S until a live member has a tunnel and a name, which later systemd units rely on.
+        """Wait up to JOIN_TIMEOUT_S for a tunnel to a live member.
 
-        Don't wait if this node knows of no other, or once a contact has turned it away for lack of approval.
+        The systemd units that start after this one rely on reaching the members by name. Don't wait if this node knows
+        of no other node, or once a contact has turned it away for lack of approval.
         """
         if not self._config.join and not self.core.known_nodes.nodes:
             return
@@ -346,6 +347,7 @@ class Agent:
         monitor = self.monitor
         tunnels = self.tunnels
         owner_problems = self.keys.statements.problems
+        # A clock that is behind the last run is only reported while peers ignore this node's handshakes.
         has_unanswered_handshakes = bool(tunnels.recovery.unanswered.public_keys)
 
         # Any of these would explain why a contact refuses this node.

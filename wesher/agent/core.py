@@ -86,13 +86,14 @@ class Core:
         keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
         fixed_format = None if config.meta_format == "auto" else MetaFormat(config.meta_format)
         meta_format = MetaFormatSelector(fixed_format, saved.meta_format)
-        ownership, door = _restore_ownership(session, saved)
+        ownership, door = _restore_ownership(session, saved)  # the door keeps unapproved nodes out of gossip
         if ownership.has_token:
             _require_room_for_token(config)
         meta = encode_own_metadata(
             session, meta_format.current, keys.fingerprints, ownership.certificate, is_relay=config.is_relay
         )
 
+        # `save_new_identity` needs to know which claim to the overlay address and which host name are on disk.
         last_run = saved.get_local_node(name)
         if last_run is None:
             self._is_claim_saved = False
@@ -170,8 +171,8 @@ class Core:
                 self.known_nodes.forget(name)
                 self.local_node.on_members_changed()
                 self.local_node.save_soon()
-            # The next two events cause a save only if another member is live. If none is, some are about to join.
-            # Saves are rate-limited, so a save now would postpone the one that records those members.
+            # The next two events cause no save while this node is alone, because members are then about to join. Saves
+            # are rate-limited, so a save now would postpone the more important one that records those members.
             case AddressesChanged() if self.node.has_live_others():
                 self.local_node.save_eventually()
             case LocalNodeUpdated() if self.node.has_live_others():

@@ -102,7 +102,8 @@ def encode_own_metadata(
     encoded = encode(meta)
     if len(encoded) <= MAX_SENT_META_BYTES:
         return encoded
-    # The limits on --routes leave no room for `unanswered`, so the metadata can be too long. Omit the version then.
+    # The subnets in --routes are limited so that the metadata fits, but that limit doesn't allow for `unanswered`. If
+    # the metadata is too long because of it, make room by omitting the version.
     return encode(replace(meta, version=None))
 
 
@@ -152,7 +153,7 @@ class LocalNode:
         self._format_timer: asyncio.TimerHandle | None = None
 
         self._file = file
-        self._address_before_option = address_before_option
+        self._address_before_option = address_before_option  # None unless an option sets the advertised address
         self._known_nodes = known_nodes
         self._recorded_addresses: set[tuple[str, Address]] = set()  # where members answered, at the last save
         self._changed = asyncio.Event()
@@ -160,6 +161,7 @@ class LocalNode:
         self._routine_save_at = -inf  # `save_eventually` waits until then
 
         self._give_keys_to_gossip(keys, keys.raw_keys)
+        # An answer to a push/pull includes this node's metadata, so it has to wait until the format is chosen.
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
 
     @property
@@ -184,8 +186,8 @@ class LocalNode:
     ) -> bool:
         """Save a new `session` or new `keys`, then advertise them. Return whether they were saved.
 
-        With `keys`, gossip encrypts with `encryption_key` if that is one of them, and otherwise with their primary key.
-        The caller must set `self.keys` itself.
+        This stores `session` in `self.session`, but leaves it to the caller to store `keys` in `self.keys`. Gossip then
+        encrypts with `encryption_key` if that is one of the new `keys`, and otherwise with their primary key.
 
         If the write fails, new keys are used but not advertised. A new overlay address is advertised anyway, because
         the helper already uses it.
@@ -293,7 +295,8 @@ class LocalNode:
         me = self._node.me
         identity = self._node.identity
         advertises_host_address = identity.local_ip is None  # neither hidden nor translated by a NAT
-        if self._address_before_option is not None:  # an option sets the address, which must not be saved
+        if self._address_before_option is not None:
+            # An option sets the address. Keep the one from before that, so that removing the option undoes its effect.
             gossip_addr = self._address_before_option
         elif identity.is_reached and advertises_host_address:
             gossip_addr = str(me.endpoint.ip)
@@ -318,7 +321,7 @@ class LocalNode:
         An error is logged once, not on every retry.
         """
         file = self._file
-        previous_error = file.write_error
+        previous_error = file.write_error  # an errno or None, which `file.save` updates
         try:
             backup_path = await asyncio.get_running_loop().run_in_executor(None, file.save, state)
         except OSError as error:
