@@ -24,7 +24,7 @@ def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) ->
     A change is refused if other nodes use the present port too. A node whose port differs from theirs may change it.
     """
     node = status.node
-    peers = choose_witnesses(status, MAX_WITNESSES)
+    peers = choose_witnesses(status, MAX_WITNESSES)  # a sample: the peers that are most likely to answer
 
     cluster_port = node.gossip_addr.port
     if new.cluster_port != cluster_port:
@@ -51,8 +51,9 @@ def _describe_conflict(setting: str, port: int, names: Collection[Name]) -> str:
 def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], may_relay: Callable[[str], bool]) -> str:
     """Return why this node must remain a relay, or "".
 
-    The saved nodes in `known` show which of the peers are relays. One of them can only take over if `may_relay` says
-    that the mesh file lets it, because otherwise it may be giving up relaying at this very moment.
+    It must if hidden peers need a relay, and no other relay can take over. The saved nodes in `known` show which peers
+    are relays now. `may_relay` says whether the mesh file lets a node stay one. A relay for which it doesn't may be
+    about to stop relaying too, so it can't take over.
     """
     other_relays = _list_live_relays(status, known)
     hidden_peers = [peer for peer in status.peers if peer.is_hidden]

@@ -76,6 +76,8 @@ class Baseline:
         other_clients = [client for client in clients if client not in overlay_clients]
         observation = observe_baseline(daemon, other_clients)
 
+        # Find the peers that must answer again after the change (the witnesses). Try a sample of all peers, and those
+        # whose tunnels the overlay clients come through. The test above takes a while, so read the status afresh.
         status = daemon.get(NodeStatus)
         candidates = choose_witnesses(status, MAX_WITNESSES)
         for client in overlay_clients:
@@ -135,7 +137,7 @@ class IdentityTrial:
             outcome = f"but {remaining_fault}" if remaining_fault else "and work"
             raise CommandError(f"with these settings, {fault}. The previous ones are back, {outcome}")
         self.file.end_trial()
-        self._retire_loser()
+        self._retire_loser()  # the old identity
 
     def _roll_back(self) -> str:
         """Return to the old key and settings, and retire the new identity. Return what still doesn't work, or ""."""
@@ -201,7 +203,8 @@ class IdentityTrial:
         except UserError:
             return "the agent does not answer"
 
-        # Overlay clients only have to be able to reconnect, as tested above. The others must keep their connections.
+        # The clients of this node's overlay address only have to be able to reconnect, which was tested above. All
+        # other clients must keep their connections.
         after = observe(self.daemon, before.other_clients, before.observation, mtu)
         return find_regression(before.observation, after)
 
@@ -315,14 +318,15 @@ def _forget_other_names(daemon: Daemon, names: Collection[str]) -> None:
 
 
 def retire_loser_when_possible(file: SettingsFile) -> None:
-    """Keep trying `retire_loser`, and release the lock between attempts so that other commands can run.
+    """Keep trying to retire the identity that the node no longer has (`retire_loser`).
 
-    Raises UserError when time is up. If a key is to be revoked, the record then stays, so that the next start tries
-    again. If only a name is to be forgotten, the record is removed, because another node may have that name by then.
+    The lock is released between attempts, so that other commands can run. Raises UserError when time is up. If there is
+    still a key to revoke, the IdentityRecord then stays on disk, so that the next start tries again. If there is only a
+    name to forget, the record is removed, because another node may have that name by the next start.
     """
     deadline = time.monotonic() + RETIRE_TIMEOUT_S
     while True:
-        with file.locked(on_wait=lambda: None):
+        with file.locked(on_wait=lambda: None):  # waits silently
             if file.is_on_trial:  # a new trial has begun, and its own guard process takes over
                 return
             try:

@@ -107,8 +107,9 @@ def plan_changes(
 ) -> SettingsPlan:
     """Check `changes` and work out the new settings, without writing them.
 
-    `from_mesh_file` has all the settings that a mesh file gives this node. The settings file marks which variables came
-    from the mesh file, so that a variable returns to its default once the mesh file drops it.
+    `from_mesh_file` has all the settings that a mesh file gives this node, or is None if no mesh file is being applied.
+    A comment in the settings file marks the variables that came from a mesh file. If a marked variable is no longer in
+    the mesh file, it returns to its default.
 
     Raises ValueError for invalid settings, and CommandError if the service wouldn't take them from `file`.
     """

@@ -132,7 +132,8 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
 
     The unit needs no restart, because systemd rereads the settings file for each step of the start.
     """
-    # BlockingIOError: the trial is still running, and holds the lock. CommandError: the administrator wrote this unit.
+    # There is nothing to undo if the trial is still running and holds the lock (BlockingIOError), or if the
+    # administrator wrote this unit, which then has no settings file of ours (CommandError).
     with suppress(BlockingIOError, CommandError):
         file = SettingsFile.of_service(unit)
         if file.is_on_trial:

@@ -108,9 +108,11 @@ def observe(
 ) -> Observation:
     """Test the node's tunnels and its routes to `clients`, which takes some seconds if a tunnel is silent.
 
-    With `mtu`, a tunnel only counts as working if it carries packets of that size. If the node's gossip address has
-    changed since `before`, a tunnel only counts if its peer can connect to the new address. Problems of the
-    `guest_nets` are left out, because adding or removing a guest must work even while the guests' node is down.
+    before        if the node's gossip address has changed since then, a tunnel only counts as working if its peer can
+                  connect to the new address
+    mtu           unless this is 0, a tunnel only counts as working if it carries packets of this size
+    guest_nets    problems with these subnets are left out, because adding or removing a guest must work even while the
+                  node that serves the guests is down
     """
     routes = _find_routes(clients)
     try:
