@@ -140,7 +140,7 @@ class _Origins:
 
     def __init__(self, host: HostNetworks, other_instances: set[int]) -> None:
         self.configured: set[Address | Network] = set()  # by the administrator
-        self.taken: set[Address] = set()  # by other instances
+        self.used_by_other_instances: set[Address] = set()  # by other instances
         self.needed: set[Address] = set()  # resolvers, and the addresses and gateways from DHCP or a router
         self.lans: set[Network] = set()  # the networks from DHCP or a router
 
@@ -153,7 +153,7 @@ class _Origins:
     def add_address(self, address: rt.HostAddress) -> None:
         both_ends = (address.local, address.other_end)
         if address.index in self._other_instances:
-            self.taken.update(both_ends)
+            self.used_by_other_instances.update(both_ends)
         elif address.is_permanent:
             self.configured.update(both_ends)
         else:
@@ -161,9 +161,9 @@ class _Origins:
 
     def add_route(self, route: HostRoute) -> None:
         if route.links and route.links <= self._other_instances:
-            self.taken.update(route.gateways)
+            self.used_by_other_instances.update(route.gateways)
             if route.is_host_route:
-                self.taken.add(route.destination.network_address)
+                self.used_by_other_instances.add(route.destination.network_address)
         elif self._is_configured(route):
             self.configured.update(route.gateways)
             self.configured.add(route.destination)
@@ -213,12 +213,12 @@ def surroundings(
     doubtful_lans = advertised_lans.difference(plausible_lans)
     return Surroundings(
         networks=tuple(sorted(configured_networks)),
-        taken=frozenset(address for address in origins.taken if address in overlay),
+        used_by_other_instances=frozenset(address for address in origins.used_by_other_instances if address in overlay),
         needed=frozenset(address for address in origins.needed if address in overlay),
         lans=tuple(sorted(plausible_lans)),
         doubtful=tuple(sorted(doubtful_lans)),
         addresses=_find_host_addresses(host),
-        held=_find_blocked_by_other_instances(host, other_instances),
+        blocked_by_other_instances=_find_blocked_by_other_instances(host, other_instances),
     )
 
 

@@ -551,7 +551,11 @@ class Mesh:
     def _may_hold_name(self, address: Address, around: Surroundings) -> bool:
         """Return whether a name may keep pointing to `address`, which has no tunnel. The address must be blocked and
         stay so, and no other instance of wesher may have taken it."""
-        return address in self.blocked and address not in around.taken and not self._is_block_needless(address, around)
+        return (
+            address in self.blocked
+            and address not in around.used_by_other_instances
+            and not self._is_block_needless(address, around)
+        )
 
     def _close_hosts_file(self, *, keeps_names: bool) -> None:
         """Write the hosts file for the last time: with no names, or with those that will be safe after a reboot."""

@@ -55,12 +55,12 @@ class Surroundings:
     """The networks and addresses of this host that concern the overlay. No network is wider than the overlay net."""
 
     networks: tuple[Network, ...] = ()  # configured by the administrator: routes, their gateways, and addresses
-    taken: frozenset[Address] = frozenset()  # routed or used by other instances of wesher
+    used_by_other_instances: frozenset[Address] = frozenset()  # routed or used by other instances of wesher
     needed: frozenset[Address] = frozenset()  # not configured, but in use: own addresses, gateways and resolvers
     lans: tuple[Network, ...] = ()  # learned from DHCP or a router, not configured by the administrator
     doubtful: tuple[Network, ...] = ()  # the same, but too wide to be trusted (host_networks.py)
     addresses: frozenset[Address] = frozenset()  # this host's own, in any network
-    held: frozenset[Address] = frozenset()  # blocked by other running instances, whose names may point to them
+    blocked_by_other_instances: frozenset[Address] = frozenset()  # the names of their nodes may still point to these
 
 
 # --- peers -----------------------------------------------------------------------------------------------------------
@@ -173,9 +173,9 @@ def is_local_address(around: Surroundings, address: Address, *, is_blocked: bool
     If the address `is_blocked`, it has had a tunnel, so the mesh had it first. It then doesn't matter that it lies in a
     LAN, which any stranger can advertise, or that another instance of wesher has blocked it too.
     """
-    if address in around.taken or address in around.needed or address in around.addresses:
+    if address in around.used_by_other_instances or address in around.needed or address in around.addresses:
         return True
-    was_here_first = address in around.held or covers(around.lans, address)
+    was_here_first = address in around.blocked_by_other_instances or covers(around.lans, address)
     return covers(around.networks, address) or (was_here_first and not is_blocked)
 
 

@@ -692,7 +692,7 @@ def test_only_single_addresses_count_on_the_links_of_other_instances(
     link = make_link(netlink, index, NET)
     found = link.host.surroundings()
     assert () == found.networks
-    assert {ip_address(f"10.1.1.{n}") for n in (1, 2, 3)} == found.taken
+    assert {ip_address(f"10.1.1.{n}") for n in (1, 2, 3)} == found.used_by_other_instances
     machine.ip("link set wgother alias wesher2")
     assert {"10.1.1.1/32", "10.1.1.2/32", "10.1.1.3/32"} <= get_blocked_networks(link.host.surroundings())
 

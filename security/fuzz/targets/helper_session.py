@@ -73,7 +73,7 @@ AROUND: Final = (
     Surroundings(),
     Surroundings((IPv4Network("10.0.0.4/30"),)),
     Surroundings((IPv4Network("10.0.0.0/29"),), addresses=frozenset((IPv4Address("192.0.2.1"),))),
-    Surroundings(taken=frozenset((IPv4Address("10.0.0.9"), IPv4Address("10.0.0.10")))),
+    Surroundings(used_by_other_instances=frozenset((IPv4Address("10.0.0.9"), IPv4Address("10.0.0.10")))),
     Surroundings((IPv4Network("10.0.0.0/28"),)),
     Surroundings(lans=(IPv4Network("10.0.0.4/31"),), doubtful=(IPv4Network("10.0.0.0/29"),)),
     Surroundings(needed=frozenset((IPv4Address("10.0.0.5"),))),
@@ -312,7 +312,7 @@ class Life:
             if peer.relay_port:
                 assert self.mesh.peers.by_address[peer.endpoint].endpoint not in self.link.routes, "no relay"
         for address in self.link.routes:
-            assert address not in around.taken
+            assert address not in around.used_by_other_instances
             assert address not in around.needed
             assert not any(address in net for net in around.networks), "a neighbour's traffic"
 

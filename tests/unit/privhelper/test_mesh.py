@@ -136,7 +136,9 @@ def test_this_node_gets_no_address_that_the_host_cannot_use(pinned_address: obje
         helper.set(A)
 
 
-@pytest.mark.parametrize("around", [Surroundings(taken=frozenset([OWN_ADDRESS])), Surroundings(lans=(NET,))])
+@pytest.mark.parametrize(
+    "around", [Surroundings(used_by_other_instances=frozenset([OWN_ADDRESS])), Surroundings(lans=(NET,))]
+)
 def test_this_node_may_share_its_address_with_another_instance_and_use_a_lan_as_a_last_resort(
     around: Surroundings,
 ) -> None:

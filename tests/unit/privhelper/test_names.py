@@ -586,7 +586,7 @@ def test_a_name_is_removed_before_its_address_is_unblocked(cause: str) -> None:
 
 def test_a_name_goes_when_another_instance_takes_its_address() -> None:
     helper = holding(PINNED, A, B)
-    helper.link.around = Surroundings(taken=frozenset([A.overlay_addr]))
+    helper.link.around = Surroundings(used_by_other_instances=frozenset([A.overlay_addr]))
     helper.check()
     assert helper.lines == lines_of(B)
 

@@ -189,7 +189,7 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Setting, Peer]]] = {
             replace(STATIC, surroundings=Surroundings(nets("10.1.2.0/24"))),
             peer("node-a", overlay_addr=ip_address("10.1.2.3")),
         ),
-        (replace(PLAIN, surroundings=Surroundings(taken=frozenset((GOOD.overlay_addr,)))), GOOD),
+        (replace(PLAIN, surroundings=Surroundings(used_by_other_instances=frozenset((GOOD.overlay_addr,)))), GOOD),
         (surrounded_by(f"{GOOD.overlay_addr}/32"), GOOD),
         (surrounded_by("192.168.0.0/16", f"{ip_network((GOOD.overlay_addr, 24), strict=False)}"), GOOD),
         (surrounded_by("10.0.0.0/8"), GOOD),
@@ -515,7 +515,9 @@ def test_an_address_that_another_instance_holds_goes_only_to_a_peer_if_it_has_ha
     node = peer("node-a")
     held = frozenset([node.overlay_addr])
     assert (
-        Setting(surroundings=Surroundings(held=held), blocked=held if is_blocked else frozenset()).judge(node)
+        Setting(
+            surroundings=Surroundings(blocked_by_other_instances=held), blocked=held if is_blocked else frozenset()
+        ).judge(node)
         is verdict
     )
 
