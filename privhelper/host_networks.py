@@ -89,8 +89,12 @@ def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> Host
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
     """Decode a route, or return None if it is irrelevant.
 
-    A relevant route is in the main or the local table. It also uses `own_link`, has the metric of our direct routes
-    (routes.py), delivers to this host, or has its destination or a gateway inside `overlay`.
+    A route is relevant if it is in the main or the local table, and at least one of these is true:
+
+        - it uses our link, whose ifindex is `own_link` (0 if there is no link yet)
+        - it has the metric of our direct routes (routes.py)
+        - it delivers to this host
+        - its destination or one of its gateways lies inside `overlay`
     """
     family, prefix_length, _, _, _, protocol, _, kind, _ = rt.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
@@ -140,12 +144,12 @@ class _Origins:
 
     def __init__(self, host: HostNetworks, other_instances: set[int]) -> None:
         self.configured: set[Address | Network] = set()  # by the administrator
-        self.used_by_other_instances: set[Address] = set()  # by other instances
+        self.used_by_other_instances: set[Address] = set()
         self.needed: set[Address] = set()  # resolvers, and the addresses and gateways from DHCP or a router
         self.lans: set[Network] = set()  # the networks from DHCP or a router
 
         self._other_instances = other_instances
-        # The links and the destination of the route that the kernel makes for each permanent address.
+        # For each permanent address, the kernel adds a *connected* route to its network: (links, destination).
         self._connected = {
             (frozenset([address.index]), address.network) for address in host.addresses if address.is_permanent
         }
@@ -184,23 +188,24 @@ class _Origins:
 def surroundings(
     host: HostNetworks, overlay: Network, resolvers: Iterable[Address] = (), own_link: int = 0
 ) -> Surroundings:
-    """Return the parts of `overlay` that `host` already uses, grouped by origin: the administrator, another instance of
-    wesher, or DHCP and routers.
+    """Return the addresses and networks that `host` already uses, which the rules compare with overlay addresses.
 
-    What is on `own_link` belongs to none of these groups, but its addresses still appear in `Surroundings.addresses`.
+    The comments on the result say what each field holds. All fields but the last two are limited to `overlay`, and
+    leave out what is on our own link, whose ifindex is `own_link`.
     """
     wesher_links = {link.index for link in host.links if link.alias == ALIAS}
     other_instances = wesher_links - {own_link}
+
+    # Sort the host's addresses and routes by who has put them there.
     origins = _Origins(host, other_instances)
     origins.needed.update(resolvers)
-
     for address in host.addresses:
         if address.index != own_link:
             origins.add_address(address)
 
     for route in host.routes:
-        is_blocking_or_direct = route.instance != 0  # only those routes are marked with an instance of wesher
-        if is_blocking_or_direct or route.links == {own_link}:
+        is_marked_by_wesher = route.instance != 0  # a blocking or direct route of any instance (routes.py)
+        if is_marked_by_wesher or route.links == {own_link}:
             continue
         if _counts_as_network(route, overlay):
             origins.add_route(route)
@@ -212,12 +217,18 @@ def surroundings(
     plausible_lans = select_plausible_lans(advertised_lans, overlay)
     doubtful_lans = advertised_lans.difference(plausible_lans)
     return Surroundings(
+        # What the administrator has configured.
         networks=tuple(sorted(configured_networks)),
+        # The addresses that other instances of wesher have on their links, or route into them.
         used_by_other_instances=frozenset(address for address in origins.used_by_other_instances if address in overlay),
+        # What the host needs to stay online: its resolvers, and its addresses and gateways from DHCP or a router.
         needed=frozenset(address for address in origins.needed if address in overlay),
+        # The networks from DHCP or a router: those that we believe, and the rest.
         lans=tuple(sorted(plausible_lans)),
         doubtful=tuple(sorted(doubtful_lans)),
+        # Every address of this host.
         addresses=_find_host_addresses(host),
+        # The addresses for which other instances of wesher have a blocking route.
         blocked_by_other_instances=_find_blocked_by_other_instances(host, other_instances),
     )
 
@@ -259,8 +270,8 @@ def select_plausible_lans(networks: Iterable[Network], overlay_net: Network) -> 
 def _counts_as_network(route: HostRoute, overlay: Network) -> bool:
     """Return whether the route's destination counts as a network of this host.
 
-    A blackhole or unreachable route as wide as the overlay doesn't, because routers use those to keep private traffic
-    from leaking. A single address of this host counts as an address, not as a network.
+    Every destination does, with two exceptions. One is a single address of this host. The other is a blackhole or
+    unreachable route at least as wide as the overlay, which routers use to keep private traffic from leaking.
     """
     if route.kind in rt.OF_THIS_HOST:
         return not route.is_host_route
@@ -308,12 +319,13 @@ def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRou
         seen_addresses.add(address)
         uses_foreign_link = bool(route.links - wesher_links)
 
-        if route.instance == instance:
+        if route.instance == instance:  # of our routes to single addresses, only the blocking ones carry this number
             own_routes.blocked.add(address)
         elif route.links == {own_link} and route.kind == rt.UNICAST:
             own_routes.routed.add(address)
         elif address.version == 4 and is_first_route and uses_foreign_link:
-            own_routes.shadowed.add(address)  # another program's route hides ours, as after ConnMan's SIOCADDRT
+            # Another program has put its route first, so the kernel ignores ours. ConnMan does that, with SIOCADDRT.
+            own_routes.shadowed.add(address)
     return own_routes
 
 
@@ -333,8 +345,10 @@ def _find_direct_routes(host: HostNetworks, instance: int) -> set[tuple[Network,
 
 
 def _find_attachments(host: HostNetworks, pinned: Pinned, wesher_links: set[int]) -> dict[tuple[Network, int], Address]:
-    """Return this host's addresses in networks that are wider than an accepted subnet and contain it, by that subnet
-    and their link. Only links that are up and aren't wesher's count."""
+    """Find the accepted subnets that lie inside a wider network to which this host is attached.
+
+    The result maps (subnet, link) to the host's address in that network. Links that are down or wesher's don't count.
+    """
     other_links = {link.index for link in host.links if link.is_up} - wesher_links
     attachments = {}
     for subnet in pinned.accepted_subnets:
