@@ -145,16 +145,22 @@ class Mesh:
     def set_address(self, attempt: int) -> Address:
         """Give this node the overlay address for `attempt` (addressing.py), and return it.
 
-        If the node had another address in the overlay net, the peers whose overlay address or endpoint is the new one
+        If this moves the node from another address in the overlay net, the peers that conflict with the new address
         are dropped. Raises OSError (EADDRNOTAVAIL) if this host can't use the address.
         """
         address = rules.own_address(self.pinned, attempt)
         if not self._may_take_address(address):
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
 
+        # Our own address gets a blocking route too. That route has no effect while the link has the address,
+        # because the kernel looks at local addresses first. But once the address is gone, local programs' packets for
+        # it are dropped instead of being sent to the router unencrypted.
         self._block(address)
-        self.names.vacate(address, except_for=self.pinned.node_name)  # removes any other node's name from it
-        self.save()  # before assigning, or after a crash the next helper could restore that name for our address
+
+        # Remove any other node's name from the address, and save that before the link gets the address. Otherwise,
+        # after a crash, the next helper could restore the name, which would then point to this node.
+        self.names.vacate(address, except_for=self.pinned.node_name)
+        self.save()
 
         former_address = self.routes.assigned
         self.routes.assign(address)
@@ -162,8 +168,8 @@ class Mesh:
 
         # Has the node moved here from another address in the overlay net?
         if former_address is not None and former_address != address and former_address in self.pinned.overlay_net:
-            self._block(former_address)  # for BLOCKED_FOR_S from now
-            self._drop_refused()  # the peers that use our new address
+            self._block(former_address)  # it stays blocked for BLOCKED_FOR_S from now
+            self._drop_refused()  # the rules now refuse any peer whose overlay address or endpoint is our new address
         return address
 
     def set_peer(self, peer: Peer, around: Surroundings) -> PeerVerdict:
@@ -176,7 +182,8 @@ class Mesh:
         if self.address is None:
             raise Violation("peer before address")
 
-        # If an accepted peer now just asks for its name in the hosts file, only our tables change, not its tunnel.
+        # The agent sets a new peer twice: first for its tunnel, and later for its name in the hosts file. The second
+        # time, we replace our entry for the peer and give it its name, but don't touch the tunnel.
         if self._asks_only_for_deferred_name(peer):
             self._forget(peer.public_key)
             self.peers.add(peer)
@@ -200,8 +207,8 @@ class Mesh:
     def drop_peer(self, key: bytes, *, is_forgotten: bool = False) -> None:
         """Remove the peer with `key`, even if another program has added it.
 
-        Its name is held (names.py), unless the agent says that the node `is_forgotten` and the mesh has no owner. In
-        such a mesh, the agent could impersonate the node anyway.
+        Its name normally stays in the hosts file for a while (names.py). With `is_forgotten`, the agent asks us to
+        release the name now. We do so only in a mesh without an owner, where it could impersonate the node anyway.
         """
         self._drop(key)
         if is_forgotten and not self.pinned.owners:
@@ -226,8 +233,9 @@ class Mesh:
         try:
             if key not in self.revoked.keys:
                 self.revoked.add(key, signature)
-                # We can't tell which tokens admitted the unconfirmed peers. Moving their deadline to now makes
-                # `_drop_refused` drop them all.
+
+                # We have no certificates for the `unconfirmed` peers, so any of them may depend on this key. Moving
+                # their deadline to now makes `_drop_refused` drop them all, along with the revoked peers.
                 self.confirm_by = self.clock()
                 self._drop_refused()
                 with suppress(OSError):  # `check` tries again
@@ -236,8 +244,10 @@ class Mesh:
             self.revoked.save()
 
     def take_down(self) -> None:
-        """Remove the peers, the key and the link. Addresses stay blocked, and names are held. The access rules go last,
-        and only if nothing has failed."""
+        """Remove the peers, the private key and the link. If all of that succeeds, remove the access rules too.
+
+        The addresses stay blocked, and the names stay in the hosts file.
+        """
         self.is_down = True
         if self._is_link_deleted:
             return
@@ -256,7 +266,7 @@ class Mesh:
         """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs regularly,
         and soon after any change to the host's networks."""
         try:
-            try_all(self._drop_refused, self._expire)
+            try_all(self._drop_refused, self._expire_names_and_blocks)
         except OSError:
             self.failure_count += 1
             raise
@@ -271,11 +281,11 @@ class Mesh:
         return self.names.write(held=held_addresses, own_address=own_address)
 
     def shut_down(self, *, keeps_names: bool, unblocks: bool) -> None:
-        """Finish a stop that the administrator has asked for, after `take_down`: write the hosts file for the last
-        time, and if the stop `unblocks`, release all names and remove the blocking routes.
+        """Finish a stop that the administrator has asked for, by writing the hosts file for the last time. Call
+        `take_down` first. With `unblocks`, also release all names and remove the blocking routes.
 
-        A name must never point to an address that isn't blocked. So only a service, which blocks the recorded addresses
-        at boot, `keeps_names` in the hosts file.
+        With `keeps_names`, the names stay in the hosts file. A name must never point to an address that isn't blocked,
+        so that is safe only for a service, which blocks the recorded addresses again at boot.
         """
         steps: list[Callable[[], None]] = [partial(self._close_hosts_file, keeps_names=keeps_names)]
         if unblocks:  # the record of the addresses stays, so that the next start blocks them again
@@ -284,8 +294,10 @@ class Mesh:
         try_all(*steps)
 
     def save(self) -> None:
-        """Record the blocked addresses and the names for the next helper. The addresses go first, because a name must
-        not survive a power cut that its address doesn't."""
+        """Write the blocked addresses and the names to disk, for the next helper.
+
+        The addresses go first. Otherwise a power cut in between could leave a name whose address isn't blocked.
+        """
         lines = set(map(str, self.blocked))
         if self.unconfirmed:
             lines.add(f"{CONFIRM_BY}{self.confirm_by}")
@@ -305,8 +317,8 @@ class Mesh:
     def _set_peers(self, *peers: Peer) -> bytes:
         """Set each of `peers`, and return their verdicts, one byte each.
 
-        wireguard-go gets all changes together at the end, except with access rules: a peer's rights may be granted only
-        after WireGuard has the peer.
+        wireguard-go normally gets all changes in one batch at the end. With access rules, it gets each change at once,
+        because a peer must not be granted its rights before WireGuard has the peer.
         """
         around = self.host.surroundings()
         batch = self.device.batch() if self.access is None else nullcontext()
@@ -316,8 +328,8 @@ class Mesh:
     def _asks_only_for_deferred_name(self, peer: Peer) -> bool:
         """Return whether `peer` has been accepted with its name deferred, and now asks for nothing but that name.
 
-        Every new peer goes through this. If it were set again, wireguard-go would send it a handshake, which can block
-        for seconds.
+        The agent sends such a request for every new peer. If we passed it on, wireguard-go would send the peer a
+        handshake, which can block for seconds.
         """
         accepted = self.peers.by_key.get(peer.public_key)
         asks_only_for_name = peer.keeps_endpoint and not peer.is_reset and not peer.is_name_deferred
@@ -358,15 +370,15 @@ class Mesh:
         if not rules.may_use_endpoint(peer, peer_at_endpoint):
             return PeerVerdict.ENDPOINT_OVERLAY
 
-        # There is no route to check if the endpoint is a relay, is left for WireGuard to learn, or is the agent's own
-        # socket, from which it carries the packets on over TCP.
+        # Last comes the route to the endpoint. Three kinds of endpoint have none to check: a relay inside the mesh, one
+        # that WireGuard has yet to learn, and a local socket from which the agent forwards the packets over TCP.
         if peer.relay_port or endpoint == LEARNED or rules.is_carried(peer):
             return PeerVerdict.ACCEPTED
         return self.host.judge_route(endpoint)
 
     def _judge_room(self, peer: Peer, rivals: set[bytes]) -> PeerVerdict:
         """Return ACCEPTED if there is room for `peer` once its `rivals` are gone, or else the reason why not."""
-        if not self.names.can_vacate(peer.overlay_addr, except_for=peer.name):
+        if not self.names.can_vacate(peer.overlay_addr, except_for=peer.name):  # another name is stuck to the address
             return PeerVerdict.ADDRESS_RESERVED
 
         # The peer takes the place of its rivals, and of its own earlier self.
@@ -385,7 +397,10 @@ class Mesh:
         return key in self.peers.by_key or key in self.unconfirmed
 
     def _block(self, address: Address) -> None:
-        """Block `address` unless it is blocked already, and start its BLOCKED_FOR_S anew."""
+        """Give `address` a blocking route unless it has one, and start its BLOCKED_FOR_S anew.
+
+        The route is a fallback: it drops packets only while the address has no tunnel and isn't this node's.
+        """
         if address not in self.blocked:
             self.routes.block(address)
         self.blocked[address] = self.clock()
@@ -394,13 +409,13 @@ class Mesh:
         """Block the peer's overlay address, remove any other node's name from it, and route it into the tunnel."""
         address = peer.overlay_addr
         was_blocked = address in self.blocked  # only then can it have a tunnel route already
-        self._block(address)
+        self._block(address)  # so that its packets are dropped if the tunnel route ever goes away
 
         may_have_had_name = self.names.vacate(address, except_for=peer.name)
         if may_have_had_name and was_blocked:
-            self.save()  # names are restored from the record, so it must not have another one for the address
+            self.save()  # or the next helper could restore the other node's name from the record
 
-        if was_blocked or peer.relay_port:
+        if was_blocked or peer.relay_port:  # the route may exist already, or needs a smaller MTU than the link's
             self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
         else:
             self.routes.add_tunnel(address)
@@ -409,7 +424,7 @@ class Mesh:
         """Give `peer` to WireGuard, and then give it its name and its access rights. If its key had another address
         before, that one loses its rights and its tunnel route."""
         patterns = rules.list_access_patterns(self.pinned, peer)
-        if self.access is not None:  # an address loses its old rights before another peer can send from it
+        if self.access is not None:  # first, or `peer` could use the rights of a node that had its address before
             self.access.withdraw(peer.overlay_addr, except_for=patterns)
 
         former_address = self._set_on_device(peer, allowed_ips)
@@ -417,20 +432,20 @@ class Mesh:
         if self.access is not None:
             self.access.grant(peer.overlay_addr, patterns)
 
-        self.remove_tunnel(former_address)
+        self.remove_tunnel(former_address)  # this does nothing if the peer is new, or has kept its address
 
     def _set_on_device(self, peer: Peer, allowed_ips: list[Network]) -> Address | None:
-        """Add or update the peer in WireGuard and in our tables, and return the address that its key had before."""
+        """Add or update the peer in WireGuard and in `peers`. Return its former overlay address, if it had one."""
         key = peer.public_key
         sets_endpoint = self._must_set_endpoint(peer)
         replaces_ips = self._must_replace_ips(key, allowed_ips)
 
-        # The peer counts as unconfirmed until WireGuard has made the change. If that fails, it stays so, because we
-        # can't tell whether WireGuard has it.
+        # If a call to WireGuard fails, we can't tell whether WireGuard has the peer. So for the duration of the calls,
+        # the peer moves to `unconfirmed`. After a failure it stays there, so that we can still remove it later.
         former_address = self._forget(key)
         self.unconfirmed[key] = peer.overlay_addr
         if peer.is_reset:
-            self.device.remove_peer(key)  # the only way to drop a session
+            self.device.remove_peer(key)  # the agent wants a new session, and only this ends the current one
         self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint, replaces_ips=replaces_ips)
 
         del self.unconfirmed[key]
@@ -446,8 +461,9 @@ class Mesh:
         if not peer.keeps_endpoint or peer.is_reset or not self._is_on_device(peer.public_key):
             return True
 
-        # The agent wants WireGuard to keep its endpoint. But an endpoint inside the mesh must be the one that has just
-        # been judged, or tunnels could form a loop after all. We don't know an inherited peer's, so that one is kept.
+        # The agent wants WireGuard to keep its current endpoint, but the rules have only judged `peer.endpoint`. If the
+        # one that we last set is a different address inside the mesh, keeping it could make the tunnels form a loop.
+        # For a peer of the previous helper we don't know the last endpoint, and assume that it is the same.
         last_endpoint = self._endpoints.get(peer.public_key, peer.endpoint)
         return last_endpoint != peer.endpoint and last_endpoint in self.pinned.overlay_net
 
@@ -456,7 +472,10 @@ class Mesh:
         Replacing them loses packets, so otherwise we only add to them."""
         accepted = self.peers.by_key.get(key)
         former_ips = self.inherited_ips.get(key) if accepted is None else rules.list_allowed_ips(self.pinned, accepted)
-        return former_ips is None or not set(former_ips) <= set(allowed_ips)
+        if former_ips is None:  # we don't know what WireGuard has
+            return True
+        surplus_ips = set(former_ips) - set(allowed_ips)
+        return bool(surplus_ips)
 
     # --- removing peers
 
@@ -511,8 +530,10 @@ class Mesh:
         return address
 
     def remove_tunnel(self, address: Address | None) -> None:
-        """Take the access rights and the tunnel route from `address`, unless an accepted peer has it. The route goes
-        last, so that a leftover route tells repairs.py that this has failed."""
+        """Remove the access rights and the tunnel route of `address`, unless it is None or an accepted peer's.
+
+        The route goes last. If either step fails, repairs.py then finds the leftover route, and calls this again.
+        """
         if address is None or address in self.peers.by_address:
             return
         if self.access is not None:
@@ -524,8 +545,9 @@ class Mesh:
     def _release_names(self) -> Collection[Address]:
         """Release the held names that may no longer stay, and then let each nameless peer claim its name if it is free.
 
-        A name is *held* if its peer is gone (names.py). Return the addresses of the names that are still held. The
-        result may also have addresses that have just lost their name.
+        A name is *held* if it stays although its peer is gone (names.py). Return the addresses of the held names. This
+        includes those that `Names.expire` has just released, which is harmless: `Names.write` only looks up names that
+        still exist.
         """
         around = self.host.surroundings()
         named_addresses = set(self.names.entries)
@@ -534,7 +556,8 @@ class Mesh:
         idle_s = {}  # how long each address has been without a tunnel
         for address in idle_addresses:
             if self._may_hold_name(address, around):
-                idle_s[address] = self.clock() - self.blocked[address]  # `blocked` says when it last had one
+                last_tunnel_at = self.blocked[address]
+                idle_s[address] = self.clock() - last_tunnel_at
             else:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
@@ -550,7 +573,7 @@ class Mesh:
 
     def _may_hold_name(self, address: Address, around: Surroundings) -> bool:
         """Return whether a name may keep pointing to `address`, which has no tunnel. The address must be blocked and
-        stay so, and no other instance of wesher may have taken it."""
+        stay so, and no other instance of wesher may be using it."""
         return (
             address in self.blocked
             and address not in around.used_by_other_instances
@@ -575,9 +598,11 @@ class Mesh:
         direct_routes = self.host.read_own_routes().direct
         self.routes.unblock_all(self.blocked, direct_routes)
 
-    def _expire(self) -> None:
+    def _expire_names_and_blocks(self) -> None:
         """Write the names, and then unblock the addresses that no longer need to be blocked."""
-        if self.unconfirmed:  # no address is unblocked until the agent has set these peers again, or they are dropped
+        # WireGuard may still have peers that we haven't accepted, such as the previous helper's. Nothing is unblocked
+        # until the agent has set them again, or they have been dropped.
+        if self.unconfirmed:
             self._check_while_unconfirmed()
             return
 
@@ -588,37 +613,42 @@ class Mesh:
         try:
             self.write_names()
         except OSError:  # the agent sees this error at its next WRITE_HOSTS
-            # The hosts file may still have names for these addresses, so they stay blocked. The exception is an address
-            # in a network that the administrator has configured. Such a network always wins over the mesh, even at the
-            # risk of a stale name, because the block would cut this host off from a part of it.
+            # Stale names may still point to these addresses. So unblock only those inside a network that the
+            # administrator has configured. There, a block would cut this host off from a part of that network, which
+            # is worse than a stale name.
             to_unblock = [address for address in to_unblock if rules.covers(around.networks, address)]
         if self.names.report != former_report:
             self.has_news = True
 
         for address in to_unblock:
-            # An earlier removal may have failed, and repairs.py won't retry it once the address is unblocked.
+            # The tunnel route is normally gone. If it isn't, this is the last chance to remove it, because repairs.py
+            # looks only at blocked addresses.
             self.remove_tunnel(address)
             self.routes.unblock(address)
             del self.blocked[address]
 
     def _check_while_unconfirmed(self) -> None:
-        """Record the deadline of the unconfirmed peers, and until an agent sends SET_ADDR, keep the inherited names in
-        the hosts file. In a mesh with an owner, drop those peers at once if the deadline can't be recorded."""
+        """Save the deadline of the unconfirmed peers, and keep the previous helper's names in the hosts file. In a mesh
+        with an owner, drop the unconfirmed peers at once if their deadline can't be saved."""
         self.save()
 
-        if self.address is None and self.names.entries:  # they come from the record, and the file may have lost them
+        # Until an agent sends SET_ADDR, all names come from the record, and the hosts file may have lost them.
+        if self.address is None and self.names.entries:
             with suppress(OSError):
                 self.write_names()
 
+        # A hostile agent could fill the disk and then get us killed. The next helper would find no deadline, and would
+        # give these peers a new one.
         if self.pinned.owners and not self._is_deadline_saved():
-            self._drop_and_notify(self.unconfirmed)  # the agent may have filled the disk to get more time
+            self._drop_and_notify(self.unconfirmed)
 
     def _is_deadline_saved(self) -> bool:
         return any(line.startswith(CONFIRM_BY) for line in self.record.saved)
 
     def _list_needless_blocks(self, around: Surroundings) -> list[Address]:
         """Return the blocked addresses that nothing uses any more, and that may be unblocked."""
-        # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
+        # An endpoint that is a blocked address belongs to a relay. WireGuard may keep sending to it after the relay is
+        # gone, and those packets must not leave the host. So it stays blocked, unless a configured network covers it.
         blocked_endpoints = self.blocked.keys() & self._endpoints.values()
         relay_addresses = [address for address in blocked_endpoints if not rules.covers(around.networks, address)]
 
