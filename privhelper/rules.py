@@ -55,8 +55,8 @@ class Surroundings:
     """The networks and addresses of this host that concern the overlay. No network is wider than the overlay net."""
 
     networks: tuple[Network, ...] = ()  # configured by the administrator: routes, their gateways, and addresses
-    used_by_other_instances: frozenset[Address] = frozenset()  # routed or used by other instances of wesher
-    needed: frozenset[Address] = frozenset()  # not configured, but in use: own addresses, gateways and resolvers
+    used_by_other_instances: frozenset[Address] = frozenset()  # of wesher: their own addresses, and those they route
+    needed: frozenset[Address] = frozenset()  # to stay online: resolvers, and addresses and gateways from the LAN
     lans: tuple[Network, ...] = ()  # learned from DHCP or a router, not configured by the administrator
     doubtful: tuple[Network, ...] = ()  # the same, but too wide to be trusted (host_networks.py)
     addresses: frozenset[Address] = frozenset()  # this host's own, in any network
@@ -118,8 +118,8 @@ def judge_peer(
 
 
 def needs_certificate(pinned: Pinned, name: str) -> bool:
-    """Return whether a node with this name is admitted only with a certificate: the mesh has an owner, and
-    `pinned.unsigned` has neither the name nor "", which stands for all names."""
+    """Return whether a node with this name must show a certificate. In a mesh with an owner, all nodes must, except
+    those listed in `pinned.unsigned`. An empty name in that list exempts every node."""
     return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
 
 
@@ -170,13 +170,13 @@ def _matches_pattern(pattern: str, name: str) -> bool:
 def is_local_address(around: Surroundings, address: Address, *, is_blocked: bool) -> bool:
     """Return whether `address` belongs to this host or its networks, so that no peer may have it.
 
-    If the address `is_blocked`, it has had a tunnel, so the mesh had it first. It then doesn't matter that it lies in a
-    LAN, which any stranger can advertise, or that another instance of wesher has blocked it too.
+    Two claims on an address are weak: a LAN, which any stranger can advertise, and another instance's blocking route.
+    They count only against an address that is new to our mesh. One that `is_blocked` has had a tunnel, so it isn't new.
     """
     if address in around.used_by_other_instances or address in around.needed or address in around.addresses:
         return True
-    was_here_first = address in around.blocked_by_other_instances or covers(around.lans, address)
-    return covers(around.networks, address) or (was_here_first and not is_blocked)
+    has_weak_claim = address in around.blocked_by_other_instances or covers(around.lans, address)
+    return covers(around.networks, address) or (has_weak_claim and not is_blocked)
 
 
 def own_address(pinned: Pinned, attempt: int) -> Address:
@@ -217,8 +217,8 @@ def _has_acceptable_endpoint(pinned: Pinned, peer: Peer) -> bool:
 def is_carried(peer: Peer) -> bool:
     """Return whether the endpoint may be a socket of the agent, which carries the packets on over TCP.
 
-    This is the only endpoint on this host that a peer can have. The agent could send there by itself, so all that it
-    gains is WireGuard's source port.
+    No other endpoint on this host is allowed. A hostile agent could aim this one at another local service. But it can
+    send to that service directly too, so all that it gains is that the packets come from WireGuard's port.
     """
     return peer.nat_port >= MIN_NAT_PORT and peer.endpoint == LOOPBACK
 
@@ -226,8 +226,8 @@ def is_carried(peer: Peer) -> bool:
 def is_nat_endpoint(pinned: Pinned, address: Address, port: int) -> bool:
     """Return whether a peer's NAT may be at this endpoint: an unprivileged port on the Internet.
 
-    The agent chooses both, so this keeps it from aiming WireGuard's socket at services that trust this host, which are
-    in private networks, in the mesh, or at a cloud's metadata address.
+    The agent chooses the address and the port. A hostile one could otherwise aim WireGuard's socket at a service that
+    trusts this host: in a private network, in the mesh, or at a cloud's metadata address.
     """
     if address.version == 6 and (address not in _GLOBAL_UNICAST or address in _6TO4):
         return False
@@ -240,14 +240,15 @@ def can_relay(peer: Peer) -> bool:
     return not peer.relay_port and peer.endpoint != LEARNED
 
 
-def may_use_endpoint(peer: Peer, holder: Peer | None) -> bool:
-    """Return whether `peer` may have its endpoint, which is the overlay address of `holder`, or of no peer.
+def may_use_endpoint(peer: Peer, peer_at_endpoint: Peer | None) -> bool:
+    """Return whether `peer` may use its endpoint. `peer_at_endpoint` is the peer with that overlay address, if any.
 
-    Only a relayed peer's endpoint is inside the mesh, and a relay is never behind another, so tunnels form no loop.
+    A relayed peer's endpoint must be a peer that can relay. Any other peer's endpoint must not be a peer at all. Since
+    a relay is never relayed itself, the tunnels can't form a loop.
     """
-    if holder is None:
+    if peer_at_endpoint is None:
         return not peer.relay_port
-    return bool(peer.relay_port) and can_relay(holder)
+    return bool(peer.relay_port) and can_relay(peer_at_endpoint)
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -284,8 +285,8 @@ def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
 def find_own_hosts_name(pinned: Pinned) -> str:
     """Return the name for this node's own line in the hosts file, or "" if it gets none.
 
-    It gets one only if the other nodes list it under a name with the suffix. Without a suffix, the name is the host's,
-    and as with the Go wesher, what it means here is the operator's business.
+    The node gets a line only if a suffix is pinned, and its name in the hosts file ends with that suffix. A name
+    without it is the host's own, and like the Go wesher, we leave it to the operator what that resolves to.
     """
     hosts_name = add_suffix(pinned, pinned.node_name)
     has_suffix = pinned.hosts_suffix and _is_in_our_domain(pinned, hosts_name.lower())
@@ -310,9 +311,10 @@ def add_suffix(pinned: Pinned, name: str) -> str:
 
 
 def _is_in_our_domain(pinned: Pinned, name: str) -> bool:
-    """Return whether `name`, which is in lower case, ends with the pinned suffix. If no suffix is pinned, return
-    whether it has this node's domain, or no domain. A node in another domain could impersonate a server that this host
-    uses."""
+    """Return whether the lower-case `name` is in our domain. A node in another could impersonate a server that we use.
+
+    Our domain is the pinned suffix. If there is none, it is this node's domain, and names without a domain count too.
+    """
     if pinned.hosts_suffix:
         return name.endswith(f".{pinned.hosts_suffix.lower()}")
     _, _, domain = name.partition(".")
