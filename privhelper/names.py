@@ -114,17 +114,22 @@ class Names:
         return entry.name.lower().startswith(token_prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
-        """Return whether `vacate` would work. It wouldn't if the hosts file has been replaced while it had another name
-        for `address`: the new file is probably a copy, and only the next helper can change it."""
+        """Return whether `vacate` could remove every name but `except_for` from `address`.
+
+        That is in doubt only after the hosts file has been replaced. The new file is probably a copy of ours, and we
+        can't change it. So if our file has another name for the address, that name stays until the next helper starts.
+        """
         if self.hosts is None or not self.hosts.is_replaced():
             return True
         other_lines = list(self.hosts.find_lines(address, except_for=rules.add_suffix(self._pinned, except_for)))
         return not other_lines
 
     def vacate(self, address: Address, *, except_for: str = "") -> bool:
-        """Remove every name but `except_for` from `address`, before a node gets it, and return whether there may have
-        been one. The hosts file changes at once, because the agent may never send WRITE_HOSTS. Without a hosts file,
-        nothing happens, so the entry goes on reserving the address."""
+        """Remove every name but `except_for` from `address`, and return whether there may have been such a name.
+
+        Call this before a node gets the address. The hosts file changes at once, because the agent may never send
+        WRITE_HOSTS. Without a hosts file, nothing happens, so any entry goes on reserving the address.
+        """
         entry = self.entries.get(address)
         has_same_name = entry is not None and entry.name == except_for
         if self.hosts is None or has_same_name:
@@ -138,22 +143,24 @@ class Names:
     def claim(self, peer: Peer) -> None:
         """Give the accepted `peer` its name, in place of any entry with the same address or hosts name.
 
-        Nothing happens if the name is new and the agent has asked us not to write it yet (`is_name_deferred`), or if
-        the entry that has this hosts name is protected from `peer`.
+        Nothing happens in three cases, each with a comment below. A *hosts name* is a node's name as it appears in the
+        hosts file, with any suffix.
         """
         hosts_name = rules.add_suffix(self._pinned, peer.name)
         former_address = self._address_of.get(hosts_name.lower())
         former_entry = None if former_address is None else self.entries[former_address]
 
         is_new_name = former_entry is None or former_entry.name != peer.name
-        if peer.is_name_deferred and is_new_name:
+        if peer.is_name_deferred and is_new_name:  # the agent has asked us not to write a new name yet
             return
-        # The former entry may be another node's: `db`, `DB` and `db.suffix` all count as the same hosts name.
+
+        # The former entry may be another node's, because `db`, `DB` and `db.suffix` count as the same hosts name. If it
+        # came with a certificate, `peer` may lack the right to replace it.
         if former_address is not None and self.is_reserved(former_address, peer):
             return
 
         if not rules.needs_certificate(self._pinned, peer.name):
-            # Any certificate that it has may be invalid, so the token key in it isn't recorded.
+            # Record only the peer's own key. It may show a certificate with a token's key, but that may be invalid.
             self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
             return
 
@@ -162,8 +169,8 @@ class Names:
             self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
             return
 
-        # A token has admitted `peer`. If an owner has approved the node since, the agent is showing us its old
-        # certificate, which must not downgrade the entry.
+        # The peer's certificate comes from a token. If the former entry says that an owner has approved the node, this
+        # is an older certificate, and the agent must not be able to downgrade the entry with it.
         was_approved = former_entry is not None and former_entry.admission is Admission.APPROVED
         if not was_approved:
             self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
@@ -181,9 +188,10 @@ class Names:
                 del self._address_of[entry.hosts_name.lower()]
 
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
-        """Release the names with a `revoked` key, and the held names that are unacceptable, too old or too many.
+        """Release the names whose node or token is `revoked`, and then the held names that may no longer stay.
 
-        A name is *held* if its peer is gone. `idle_s` maps each held name's address to its time without a tunnel.
+        A name is *held* if its peer is gone. `idle_s` maps each held name's address to its time without a tunnel. Such
+        a name stays if it is acceptable for the hosts file, hasn't been idle too long, and ranks high enough.
         """
         if revoked:
             self._release_revoked(revoked)
@@ -201,11 +209,11 @@ class Names:
     def write(self, *, held: Collection[Address], own_address: Address | None = None, at_exit: bool = False) -> bool:
         """Make the acceptable names our only lines in the hosts file, and return whether a line had to be added.
 
-        A name gets no line if it is this host's name, or if the operator's lines have it. With `own_address`, this node
-        may get a line too. Raises OSError if the file can't be read or written.
+        A name gets no line if the rules refuse it, if the operator's lines have it, or if it is this host's name. With
+        `own_address`, this node may get a line too. Raises OSError if the file can't be read or written.
 
-        This also sets `self.report`, which tells the agent which names got no line, and which have a line although
-        their peer is gone. `held` has the addresses of the latter.
+        `held` has the addresses whose peer is gone. Their names still get a line. This also sets `self.report`, which
+        tells the agent about those names, and about the ones that got no line.
         """
         if self.hosts is None:
             return False
@@ -224,7 +232,7 @@ class Names:
                 if address in held:
                     report.append(entry.encode_report(HostsVerdict.HELD))
 
-        own_name = rules.find_own_hosts_name(self._pinned)
+        own_name = rules.find_own_hosts_name(self._pinned)  # empty if this node gets no line
         if own_address is not None and own_name and own_name.lower() not in operators_names:
             lines[own_address] = own_name
 
