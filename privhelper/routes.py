@@ -99,7 +99,8 @@ class Routes:
         self.assigned = address  # the link's address; at first, the one that the previous helper has left
         self._keeps_link = keeps_link
 
-        # The number that marks our rule, and our blocking and direct routes. A route carries it in `ssthresh`.
+        # Several instances of wesher may run on one host, so each marks its rule and its blocking and direct routes
+        # with a number. Routes have no field for such a mark, so we borrow their TCP setting `ssthresh`.
         self._instance = u32(instance_number(pinned.interface))
         self._instance_metrics = nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
 
@@ -133,10 +134,12 @@ class Routes:
 
         if present_sizes is None:
             self._add(route + wanted_sizes.encode())
-        elif address.version == 4:
+        elif address.version == 4:  # IPv4 allows both routes at once, so add the new one before removing the old one
             self._add(route + wanted_sizes.encode())
             self._delete(rt.DELETE_ROUTE, route + present_sizes.encode())
-        else:  # IPv6 can't have both routes at once. But it replaces the first route, and puts none before ours
+        else:
+            # IPv6 doesn't allow both. REPLACE changes the first route to the address, and that is ours, because IPv6
+            # never puts a later route in front of it.
             self._routing.change(rt.NEW_ROUTE, route + wanted_sizes.encode(), REPLACE)
 
     def remove_tunnel(self, to: Address | Network) -> None:
@@ -186,11 +189,12 @@ class Routes:
             self._routing.change(rt.NEW_LINK, self._encode_link(rt.IFF_UP) + settings)
 
         was_rule_missing = self.place_rule()
-        is_first_start = self.assigned is None  # a missing rule is then no fault
-        if was_rule_missing and not is_first_start:
+        is_rule_expected = self.assigned is not None  # at the first start, there is neither an address nor a rule yet
+        if was_rule_missing and is_rule_expected:
             faults.append("routing rule")
 
-        for subnet in self._pinned.accepted_subnets:  # adding a route that exists already does nothing
+        # Each subnet needs a tunnel route, and a blocking route as its fallback. Adding an existing route does nothing.
+        for subnet in self._pinned.accepted_subnets:
             self.block(subnet)
             self.add_tunnel(subnet)
         return faults
@@ -198,20 +202,22 @@ class Routes:
     def place_rule(self) -> bool:
         """Put our routing rule in front of other programs' rules, and return whether it had to be added or moved.
 
-        It may have to move again and again, because the kernel puts any rule that is added without a priority first.
+        Whenever another program adds a rule without a priority, the kernel puts it in front of ours. So ours may have
+        to move more than once.
         """
-        # Lower priorities come first, so ours must be below those of the other programs. That doesn't include the
-        # kernel, whose rule has priority 0, or other instances of wesher, whose rules have `suppress_ifgroup`.
+        # The kernel consults rules with lower priority numbers first, so find a number below all other programs'.
         own_rules = {}  # by priority
         wanted_priority = RULE_PRIORITY
-        for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), bytes):
+        for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), bytes):  # all rules, as unparsed bytes
             rule = attributes(body, rt.ROUTE.size)
             priority = unpack_int(rule.get(rt.RTA_PRIORITY, b""))
+            is_kernels_rule = priority == 0
+            is_wesher_rule = _FRA_SUPPRESS_IFGROUP in rule  # of any instance
             if is_own_rule(body, self._pinned.interface):
                 own_rules[priority] = body
-            elif priority != 0 and _FRA_SUPPRESS_IFGROUP not in rule:
+            elif not is_kernels_rule and not is_wesher_rule:
                 wanted_priority = min(wanted_priority, priority - 1)
-        wanted_priority = max(wanted_priority, _LOWEST_RULE_PRIORITY)
+        wanted_priority = max(wanted_priority, _LOWEST_RULE_PRIORITY)  # wg-quick needs a few numbers below ours
 
         is_missing = wanted_priority not in own_rules
         if is_missing:
@@ -257,7 +263,9 @@ class Routes:
             has_tunnel = has_block = False
 
         if not has_block:
-            keeps_tunnel = has_tunnel and needs_tunnel  # the blocking route must then go behind the tunnel route
+            # A new route normally goes first. If there is a tunnel route that must keep working, `is_tunnelled` puts
+            # the blocking route behind it instead.
+            keeps_tunnel = has_tunnel and needs_tunnel
             self.block(address, is_tunnelled=keeps_tunnel)
 
         lacks_tunnel = needs_tunnel and not has_tunnel
@@ -349,8 +357,9 @@ def is_own_rule(body: bytes, interface: str) -> bool:
 def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
     """Return the sizes at which an encrypted packet still fits into the tunnel to the relay."""
     header = _IP_HEADER_BYTES[version]
-    fitting = (link_mtu - header - _WIREGUARD_BYTES) // _PADDING_BYTES * _PADDING_BYTES
-    return _Sizes(max(fitting, _MIN_MTU_BYTES[version]), fitting - header - _TCP_HEADER_BYTES)
+    room = link_mtu - header - _WIREGUARD_BYTES
+    largest_packet = room // _PADDING_BYTES * _PADDING_BYTES  # rounded down, so that it still fits with its padding
+    return _Sizes(mtu=max(largest_packet, _MIN_MTU_BYTES[version]), mss=largest_packet - header - _TCP_HEADER_BYTES)
 
 
 def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int) -> bytes:
