@@ -105,9 +105,9 @@ class HostsFile:
 
         Stale lines are disabled (commented out) first, so they stop resolving even if the later steps fail.
 
-        `at_exit` marks the last write. It may move the operator's lines, waits for the disk, and goes ahead even if we
-        can't get the lock. Colliding with another writer is the smaller risk then: if a name stayed in the file after
-        its address was unblocked, its traffic would be sent unencrypted.
+        `at_exit` marks the last write, which may move the operator's lines and waits for the disk. It also goes ahead
+        without the lock if it must. Otherwise a name could stay in the file after its address is unblocked, and its
+        traffic would be sent unencrypted, which is worse than colliding with another writer.
 
         Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
         """
@@ -121,6 +121,7 @@ class HostsFile:
 
         is_locked = self._lock()
         try:
+            # Disabling a line changes a single byte, which is safe even without the lock. The later steps need it.
             missing_lines = self._disable_stale_lines(wanted_lines)
             if not is_locked and not at_exit:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -196,13 +197,14 @@ class HostsFile:
         if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
             return
 
-        # The lines after the first gap move up to where it starts, which leaves spare bytes at the end of the file.
+        # Close the gaps by moving the remaining lines up to where the first gap starts.
         start = gaps[0].start()
         moving_lines = self._gap.sub(b"", content[start:])
         file_end = len(content)
         if moving_lines:
             file_end = self._move_lines_up(moving_lines, start, sync=at_exit)  # this appends a temporary copy of them
 
+        # Whatever now follows the moved lines is left over, including that copy.
         last_line_end = start + len(moving_lines)
         self._cut_off(last_line_end, file_end)
 
@@ -222,19 +224,23 @@ class HostsFile:
         if at_exit:
             return list(self._gap.finditer(content))
 
-        gaps = self._list_gaps(content)  # only those after the operator's last line
+        gaps = self._list_gaps_after_operators_lines(content)
         if not gaps:
             return []
 
-        copy_bytes = len(content) - gaps[0].start()  # an estimate of what `_move_lines_up` appends
+        # While lines are being moved, the file also holds a temporary copy of them.
+        copy_bytes = len(content) - gaps[0].start()  # an estimate
         peak_file_bytes = len(content) + copy_bytes
         if peak_file_bytes <= ONE_READ_BYTES:
             return gaps
         return [gap for gap in gaps if gap.end() == len(content)]  # nothing has to move for a gap at the very end
 
     def _move_lines_up(self, lines: bytes, start: int, *, sync: bool) -> int:
-        """Overwrite the file from `start` on with `lines`, which are further down in it, so that each resolves at all
-        times. That takes a copy of them at the end, which the caller must cut off. Return where the copy ends."""
+        """Move `lines` up to the offset `start`, from further down in the file.
+
+        Their names must resolve at all times, so this appends a temporary copy of them. Return the offset at which the
+        copy ends. The caller must cut it off.
+        """
         # First, the copy goes to the end of the file, behind a banner.
         copy = self._line_end + lines
         copy_end = self._append(copy, sync=sync)
@@ -251,7 +257,7 @@ class HostsFile:
             return []
 
         unplaced_lines = sorted(lines)
-        for gap in self._list_gaps(self._read()):
+        for gap in self._list_gaps_after_operators_lines(self._read()):
             if gap.group().endswith(self._line_end):  # an editor may have added white space, or removed the last LF
                 unplaced_lines = self._fill_gap(gap, unplaced_lines)
         return unplaced_lines
@@ -274,8 +280,9 @@ class HostsFile:
                 unplaced_lines.append(line)
                 continue
 
-            # First merge the disabled lines that the new one overlaps, by filling them with `#` up to the next banner.
-            # Merging the whole gap would stop Go's resolver, which reads nothing after a line of 64 KiB.
+            # The new line may end in the middle of an old one, whose tail would then be read as a line of its own. So
+            # first overwrite everything up to the next banner with `#`, which makes any tail a comment. Doing that to
+            # the whole gap could make a line of 64 KiB, after which Go's resolver reads nothing more.
             search_from = min(end, last_banner_at)  # a line that fills the gap exactly has no banner after it
             next_banner_at = content.index(self._line_end, search_from)
             self._pwrite(b"#" * (next_banner_at - start), start)
@@ -283,8 +290,7 @@ class HostsFile:
             start = end
         return unplaced_lines
 
-    def _list_gaps(self, content: bytes) -> list[re.Match[bytes]]:
-        """Return the gaps after the operator's last line."""
+    def _list_gaps_after_operators_lines(self, content: bytes) -> list[re.Match[bytes]]:
         _, operators_end = _scan_operators_lines(content)
         return list(self._gap.finditer(content, operators_end))
 
@@ -314,8 +320,8 @@ class HostsFile:
 
     def _read(self) -> bytes:
         """Return the whole file. Raises OSError (EFBIG) if it is larger than MAX_FILE."""
-        # Ask for no more than the file has, at first. A buffer of MAX_FILE only fits at the top of the heap, so the
-        # heap would grow with every content that is cached.
+        # Always asking for MAX_FILE bytes would waste memory: so large a buffer fits only at the top of the heap, which
+        # would grow with each result that stays cached. So ask for the file's size, and one byte more to detect growth.
         size = min(os.fstat(self._fd).st_size, MAX_FILE)
         content = os.pread(self._fd, size + 1, 0)
         if len(content) > size:  # the file may have just grown
