@@ -46,7 +46,7 @@ def catch_signals() -> socket.socket:
     this before entering the sandbox."""
     receiver, sender = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     for number in SIGNALS:
-        signal.signal(number, lambda *_: None)
+        signal.signal(number, lambda *_: None)  # Python writes to the wakeup fd only for signals that have a handler
     signal.set_wakeup_fd(sender.detach(), warn_on_full_buffer=False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)  # the launcher has blocked them
     return receiver
@@ -166,8 +166,8 @@ class Server:
         self.manager.send("STATUS=serving the agent")
         self._attach_agent(agent)
 
-        # We restart to open a replaced hosts file only while an agent is connected. Try that now, because the agent
-        # could be disconnected during every periodic check.
+        # If the hosts file has been replaced, we must restart to open the new one, which we do only while an agent is
+        # connected. An agent that is away during every periodic check would put that off forever, so try it now.
         if self.is_hosts_file_replaced:
             self._handle_replaced_hosts_file()
 
@@ -175,7 +175,7 @@ class Server:
         agent.setblocking(False)  # noqa: FBT003 - it takes no keywords
         refuse_passed_fds(agent)
         self.agent = agent
-        # A new agent reads everything anyway, so it needs no news before its first request.
+        # A new agent reads everything anyway. Marking both events as sent suppresses them until its first request.
         self._pending_news = {Event.CHANGED, Event.REPAIRED}
         self._advance_lifetime(Cause.CONNECT)
 
@@ -192,6 +192,7 @@ class Server:
             return
         if request[0] != protocol.VERSION:  # probably an unfinished upgrade, so the tunnels stay up
             self.log.error("the agent uses a different protocol version; restart wesher-privhelper")
+            # We can't decode the request, but a reply must name an operation. An agent's first request is a READ.
             self._send(protocol.encode_reply(Op.READ, errno=errno.EPROTONOSUPPORT))
             self._detach_agent()
             return
@@ -213,7 +214,8 @@ class Server:
         if self.mesh.has_news:
             self._send_news(Event.CHANGED)
 
-        if self.listener is None:  # the launcher has started the agent, so the two processes are one service
+        # Without a listener, the launcher has started the agent in our own service, so we report for both processes.
+        if self.listener is None:
             self.manager.alive()  # a request shows that the agent is alive, so the watchdog covers both processes
             if op is Op.WRITE_HOSTS:  # the agent sends this once it has set all its peers
                 self.manager.ready("in the mesh")
@@ -243,8 +245,10 @@ class Server:
         self.agent.close()
         self.agent = None
         self._advance_lifetime(Cause.DISCONNECT)
+
+        # An agent that the launcher has started shares our log, and says there itself why it has gone.
         if self.listener is not None and not self.mesh.is_down:
-            self.log.warning("the agent has disconnected")  # the launcher's own agent logs its reason to the same log
+            self.log.warning("the agent has disconnected")
             self.manager.send("STATUS=waiting for the agent")
 
     # --- signals
@@ -290,8 +294,9 @@ class Server:
         began = time.monotonic()
         has_found_fault = self._check_and_log(may_repair=self._schedule.may_repair(began))
 
-        # A higher `peer_count` postpones the next check. Unconfirmed peers are dropped by a check, so while there are
-        # any, we count no peers at all. Otherwise the agent could keep them past their deadline by adding other peers.
+        # The more peers we report, the later the next check is due. But it takes a check to drop the `unconfirmed`
+        # peers, such as the previous helper's, once their deadline has passed. A hostile agent could keep them longer
+        # by adding many other peers. So while there are any, we report 0.
         peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
         self._schedule.on_checked(began, time.monotonic(), has_found=has_found_fault, peer_count=peer_count)
 
@@ -307,7 +312,7 @@ class Server:
         try:
             repaired = self._repairs.check(may_repair=may_repair)
         except OSError as error:
-            if may_repair:  # so the messages back off as the repairs do
+            if may_repair:  # while repairs are paused, so is this message, or a lasting fault would flood the log
                 self.log.error(f"cannot repair the network settings: {error.strerror}")
             return True
 
@@ -337,13 +342,13 @@ class Server:
         elif was_missing:
             self.log.warning("repaired: the names in the hosts file")
             if self.removals is not None:
-                os.write(self.removals, b"!")
+                os.write(self.removals, b"!")  # `wesher status --check` counts the bytes in this file
 
     def _handle_replaced_hosts_file(self) -> bool:
-        """Look whether our hosts file has been replaced or deleted, and return whether that is new since the last call.
+        """Update `is_hosts_file_replaced`, and return whether it has just become true. Deleting the file counts too.
 
-        If another file is in its place, the sandbox keeps us from opening it. So this then starts a handover, if one is
-        allowed now, and the next helper opens the file.
+        The sandbox keeps us from opening a new file. So if there is one, and we may restart now, this also schedules
+        our exit. The next helper then takes over the tunnels, and opens the new file.
         """
         hosts = self.mesh.names.hosts
         if hosts is None:
@@ -361,7 +366,8 @@ class Server:
 
     def _may_hand_over(self) -> bool:
         """Return whether we may exit of our own accord now, and leave the tunnels to the next helper."""
-        if self.agent is None:  # a restart would only postpone the removal of the tunnels
+        # Without an agent, the tunnels are removed after a countdown. A restart would only start that countdown again.
+        if self.agent is None:
             return False
         has_run_long_enough = time.monotonic() > self.lifetime.started + CHECK_INTERVAL_S
         return self.lifetime.has_successor and has_run_long_enough
