@@ -59,8 +59,9 @@ def main() -> NoReturn:
     except Exception:
         log.error(f"stopping: {traceback.format_exc()}")
 
-    # A service manager kills the remaining processes as soon as we exit, so give them time to finish.
-    child_count = config.children  # the agent and wireguard-go, if the launcher has started them
+    # The launcher has become this process by exec, so any processes that it started are our children. A service manager
+    # kills them as soon as we exit, so give them time to finish.
+    child_count = config.children  # counts the agent and wireguard-go, but not the log process
     if child_count > 0:
         _wait_for_children(child_count, log)
         os.close(2)  # stderr leads to the log process, which exits when its last writer is gone
@@ -124,8 +125,10 @@ def _build_mesh(config: Configuration) -> Mesh:
         names=Names(pinned, hosts, Record(fds.get("names"), NAMES_LINE_BYTES, config.log.warning)),
         revoked=RevokedKeys(config.revoked, fds.get("revoked")),
         record=Record(fds.get("blocked"), BLOCKED_LINE_BYTES, config.log.warning),
-        blocked=dict.fromkeys(config.blocked, now),  # their time until unblocking starts anew
-        unconfirmed=config.inherited,  # the previous helper's peers, which an agent must set again by `confirm_by`
+        blocked=dict.fromkeys(config.blocked, now),  # each address counts as if it had lost its tunnel just now
+        # The previous helper's peers are dropped at `confirm_by`, unless an agent has set them again. That leaves an
+        # agent `linger` to connect, and CHECK_INTERVAL_S more to set them.
+        unconfirmed=config.inherited,
         inherited_ips=config.inherited_ips,
         confirm_by=now + config.linger + CHECK_INTERVAL_S,
     )
@@ -133,7 +136,7 @@ def _build_mesh(config: Configuration) -> Mesh:
 
 def _build_device(config: Configuration) -> Device:
     connection = socket.socket(fileno=config.descriptors["wireguard"])
-    if config.family == 0:
+    if config.family == 0:  # wireguard-go has no generic netlink family
         return UserspaceDevice(connection, config.pinned)
     return KernelDevice(Netlink(connection), config.family, config.link, config.pinned, config.public_key)
 
@@ -201,9 +204,9 @@ def _clean_up(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None
     try:
         if hands_over:  # the tunnels stay up for the next helper
             mesh.save()
-        elif lifetime.is_stopping:  # there has been a STOP or a RESTART
+        elif lifetime.is_stopping:  # we were told to stop or restart, so the names and blocking routes may go too
             try_all(mesh.take_down, close_hosts_file_and_maybe_unblock)
-        else:  # the tunnels go, but the names and the blocking routes stay
+        else:  # after an error or the agent's exit, the tunnels go, but the names and the blocking routes stay
             mesh.take_down()
     except OSError as error:
         return error.strerror
