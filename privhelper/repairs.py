@@ -33,11 +33,12 @@ class Repairs:
         return repaired
 
     def _follow_host_addresses(self) -> None:
-        """Set WireGuard's port again if this host has lost an address outside the mesh. Until then, wireguard-go would
-        keep sending from that address."""
+        """Set WireGuard's port again if this host has lost an address outside the mesh. Otherwise wireguard-go would
+        keep sending from the lost address."""
         addresses = self.mesh.host.surroundings().addresses
         lost_addresses = self._host_addresses - addresses
-        if lost_addresses - self.mesh.blocked.keys():
+        lost_outside_mesh = lost_addresses - self.mesh.blocked.keys()  # our overlay addresses are among the blocked
+        if lost_outside_mesh:
             self.mesh.device.listen()
         self._host_addresses = addresses
 
@@ -59,7 +60,8 @@ class Repairs:
         present = mesh.host.read_own_routes()
         peer_addresses = {*mesh.peers.by_address, *mesh.unconfirmed.values()}
 
-        # A tunnel route is left over if its peer is gone. It can be ours only if we have blocked its address.
+        # Remove our tunnel routes whose peer is gone. We block every address before we give it a tunnel route, so a
+        # route for any other address is another program's, and stays.
         tunnelled_by_us = present.routed & mesh.blocked.keys()
         leftover_addresses = tunnelled_by_us - peer_addresses
         for address in leftover_addresses:
