@@ -225,28 +225,28 @@ class UserspaceDevice:
     def exchange(self, *lines: str) -> bytes:
         """Send a request, and return the answer without its final `errno=` line. Raises OSError if the errno isn't 0.
 
-        If the answer is late or malformed, the rest of it would be mistaken for the next answer. So this then shuts the
-        connection down, which makes the helper exit, and raises OSError (EPROTO).
+        After a late or malformed answer, any bytes that are still to come would be mistaken for the next answer. In
+        that case, this shuts the connection down and raises OSError (EPROTO). Losing the connection makes us exit.
         """
         request = "\n".join(lines).encode("ascii") + b"\n\n"
         try:
             answer = self._transfer(request)
         except OSError:
-            ending = None
+            errno_line = None
         else:
-            ending = self._match_ending(answer)
+            errno_line = self._match_errno_line(answer)
 
-        if ending is None:  # the answer is late or malformed
+        if errno_line is None:  # the answer is late or malformed
             self._shut_down()
             raise OSError(errno.EPROTO, "wireguard-go does not answer correctly")
 
-        code = int(ending[1])
+        code = int(errno_line.group(1))
         if code:
             raise OSError(code, os.strerror(code))
-        return answer[: ending.start()]
+        return answer[: errno_line.start()]
 
     @staticmethod
-    def _match_ending(answer: bytes) -> re.Match[bytes] | None:
+    def _match_errno_line(answer: bytes) -> re.Match[bytes] | None:
         """Match the errno and the empty line that end a well-formed `answer`. Return None if it ends in another way, or
         has a second empty line."""
         errno_at = answer.rfind(b"errno=")
