@@ -48,8 +48,8 @@ class Record:
             if not self._has_failed:
                 self._warn(f"cannot record the blocked addresses and their names for the next boot: {error.strerror}")
             self._has_failed = True
-            # We don't know how far the write got. But it leaves alone each saved line that is also in `lines`, so those
-            # are certainly still on disk.
+            # `saved` must hold only lines that are certainly on disk, and we don't know how far the write got. It never
+            # overwrites a line that is to stay, so we can still be sure of those that are in both sets.
             self.saved &= lines
         else:
             self._has_failed = False
