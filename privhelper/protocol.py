@@ -129,11 +129,11 @@ def decode_request(request: bytes, *, has_owner: bool) -> tuple[Op, tuple[Any, .
         raise Violation("wrong length")
     fields = layout.unpack(body)
 
-    # The first field is the attempt in SET_ADDR, and the topic in READ.
+    # Three operations have one more check each. Any other request is valid as it is.
     match op:
-        case Op.SET_ADDR if fields[0] > MAX_ATTEMPT:
+        case Op.SET_ADDR if fields[0] > MAX_ATTEMPT:  # the field is the attempt
             raise Violation("unknown attempt")
-        case Op.READ if fields[0] > max(Topic):
+        case Op.READ if fields[0] > max(Topic):  # the field is the topic
             raise Violation("unknown topic")
         case Op.REVOKE if not has_owner:
             raise Violation("revocation without an owner")
