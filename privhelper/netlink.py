@@ -92,7 +92,7 @@ def each_attribute(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
     while offset + _ATTRIBUTE.size <= len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, offset)
         yield kind & _NLA_TYPE_MASK, data[offset + _ATTRIBUTE.size : offset + length]
-        offset += max(_ATTRIBUTE.size, aligned(length))
+        offset += max(_ATTRIBUTE.size, aligned(length))  # advance even if the length is invalid
 
 
 def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
@@ -106,7 +106,7 @@ def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
     while offset + _HEADER.size <= len(datagram):
         length, kind, flags, sequence, port = _HEADER.unpack_from(datagram, offset)
         yield NetlinkMessage(kind, flags, sequence, port, datagram[offset + _HEADER.size : offset + length])
-        offset += max(_HEADER.size, aligned(length))
+        offset += max(_HEADER.size, aligned(length))  # advance even if the length is invalid
 
 
 def connect(protocol: int, groups: int = 0) -> socket.socket:
@@ -141,7 +141,7 @@ class Netlink:
     def change(self, kind: int, body: bytes, flags: int = 0, *, harmless: Collection[int] = ()) -> None:
         """Request a change. Raises OSError if the kernel refuses it, unless the errno is `harmless`."""
         try:
-            next(self._exchange(kind, body, flags | _ACK))
+            next(self._exchange(kind, body, flags | _ACK))  # sends the request, and waits for the acknowledgement
         except OSError as error:
             if error.errno not in harmless:
                 raise
