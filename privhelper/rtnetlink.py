@@ -98,8 +98,8 @@ def read_addresses(routing: Netlink) -> list[HostAddress]:
 def read_routes(routing: Netlink, parse: Callable[[bytes], _T | None]) -> list[_T]:
     """Return what `parse` makes of each route, unless that is None.
 
-    The kernel also lists its cache, in which any stranger's ICMP error can make an entry for a single address. That has
-    the protocol of the route that it was copied from, and so could pass for one that the administrator has configured.
+    Cached routes are skipped. Any stranger can send an ICMP error that makes the kernel cache a copy of a route, for a
+    single address. The copy has the original's protocol, so it could pass for a route that the administrator has added.
     """
 
     def parse_unless_cached(body: bytes) -> _T | None:
