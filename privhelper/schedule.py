@@ -33,11 +33,15 @@ class Schedule:
 
     def on_change(self, now: float) -> None:
         """Bring the next check forward, because another program has changed something."""
-        self.check_at = min(self.check_at, max(self._rest_until, now + SETTLE_S))
+        earliest_at = max(self._rest_until, now + SETTLE_S)
+        self.check_at = min(self.check_at, earliest_at)
 
     def on_checked(self, began: float, ended: float, *, has_found: bool, peer_count: int = 0) -> None:
         """Schedule the next check, after one that ran from `began` to `ended`. `has_found` says whether that one
-        has repaired something or failed."""
+        has repaired something or failed.
+
+        There are two delays. During a *pause*, checks run but repair nothing. During a *rest*, no check runs at all.
+        """
         was_paused = not self.may_repair(began)
         if not was_paused:
             self._start_pause(ended, has_found=has_found)
