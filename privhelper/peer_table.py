@@ -22,7 +22,7 @@ class PeerTable:
         rivals = [rival for rival in (same_address, same_name) if rival is not None]
 
         for sender in self._by_endpoint.get(peer.overlay_addr, ()):
-            if not may_use_endpoint(sender, peer):  # the new peer's route would capture its packets
+            if not may_use_endpoint(sender, peer):  # the route to `peer` would capture the packets for that endpoint
                 rivals.append(sender)
         return {rival.public_key for rival in rivals} - {peer.public_key}
 
