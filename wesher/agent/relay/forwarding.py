@@ -116,7 +116,11 @@ class PacketRelay:
             return None
 
         kind = data[:4]
-        has_valid_size = len(data) >= MIN_DATA_BYTES if kind == DATA else len(data) == _BYTES.get(kind)
+        if kind == DATA:
+            has_valid_size = len(data) >= MIN_DATA_BYTES
+        else:
+            fixed_size = _BYTES.get(kind)  # None for an unknown kind, which is therefore dropped at any size
+            has_valid_size = len(data) == fixed_size
         if not has_valid_size:
             return ()
 
@@ -238,8 +242,8 @@ class _SharedLimit:
         # A client that has used over a third of the rate, in this second or the last, must leave half of the burst.
         used = self._used[client]
         is_greedy = max(used, self._used_before[client]) > self._per_second / 3
-        needed = number + self._burst / 2 if is_greedy else number
-        if self._left < needed:
+        required_tokens = (number + self._burst / 2) if is_greedy else number
+        if self._left < required_tokens:
             return False
 
         self._left -= number
