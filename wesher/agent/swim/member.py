@@ -94,7 +94,9 @@ class Identity:
             return False  # it names no receiver, so it is for whoever is there
         is_detour = not ping.source_node  # senders mark a detour by leaving out the source fields
         if is_detour and self._is_alternate_version(arrival_ip):
-            return False  # the alternate address may be translated, so it can arrive at any address of that version
+            return False  # it may be for `alternate_ip`, which NAT can translate to any address of that IP version
+
+        # `self.local_ip` is set only if this host advertises another address than its own: it is hidden, or in a cloud.
         if arrival_ip is None or arrival_ip != self.local_ip:
             return self.is_former_ip(arrival_ip)
 
@@ -104,9 +106,9 @@ class Identity:
         if self.is_hidden:
             return True  # a ping for its advertised address would have arrived at the overlay address
 
-        # This is a cloud server, whose advertised address is translated to `self.local_ip`. So a ping arrives here
-        # whichever of the two it was sent to. One from a private address may have been sent to `self.local_ip`. Ignore
-        # such a ping while members are checking that this node has left its former address (`is_moving`).
+        # This is a cloud server. Pings to its advertised address are translated, and also arrive at `self.local_ip`, so
+        # only the source can tell them apart: a private source may have pinged `self.local_ip` directly. That counts as
+        # a former address only while members are checking that this node has left it (`is_moving`).
         is_from_inside = source_ip is not None and source_ip.is_private
         return self.is_moving and is_from_inside
 

@@ -165,7 +165,8 @@ class Membership:
 
         # Members accept the new address once pings to the old one go unanswered. But the host may still hold the old
         # address, so ignore those pings for MOVE_S (`Identity.is_for_former_address`).
-        if self._identity.local_ip is not None:
+        is_advertising_non_local_ip = self._identity.local_ip is not None  # behind a cloud's NAT, or hidden
+        if is_advertising_non_local_ip:
             self._identity.is_moving = True
             self._address_change.checks_end_at = now + MOVE_S
         self._send_address_change(direct_recipients, now)
@@ -427,10 +428,11 @@ class Membership:
             self._outbox.send_exactly(to, Suspect(ended_incarnation, message.node, self._identity.name))
             self._outbox.add_to_next_join(source, replace(member, incarnation=ended_incarnation, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
-            # The member is dead or has left. If `message` has a new address, `_on_alive` would normally wait until the
-            # old one, `source`, stops answering, in case another node holds the name there. Skip that wait, because it
-            # is the member itself that has answered there. It may also go on answering for good, as a server does at
-            # its private address after it has begun to advertise its public one.
+            # The member counts as dead or left, yet has answered at its address in the table. `message` may announce a
+            # new address. `_on_alive` would normally accept that only once the old address is silent, in case another
+            # node holds the name there. But the old address may never fall silent: a server that starts to advertise
+            # its public address still answers at its private one. The answer has shown that no other node is there, so
+            # pass `is_holder_gone` to skip the wait.
             self._on_alive(message, now, is_holder_gone=True)
 
     def recall_requester(self, request: PushPull, now: float) -> Member | None:

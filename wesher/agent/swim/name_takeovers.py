@@ -95,12 +95,12 @@ class NameTakeovers:
     def on_holder_answered(self, name: str, now: float, *, is_current: bool = True) -> Alive | None:
         """Record that the member that holds `name` has answered a probe of its old address.
 
-        Usually that blocks the takeover: return None, and schedule another probe, or drop the takeover if it would
-        expire before then. But if the takeover is for the holder's own endpoint, the holder itself has returned. After
-        REQUIRED_ANSWERS, remove such a takeover, and return its announcement for the caller to accept.
+        Return the takeover's announcement if the caller is to accept it now, and otherwise None. There are two cases:
 
-        An answer is counted only if `is_current`: the probe carried the holder's latest leave or death, so the holder
-        has had the chance to refute it."""
+        - The takeover is for the holder's own endpoint, so it comes from the holder, which has rejoined. At
+          REQUIRED_ANSWERS answers, remove the takeover and return its announcement. Only answers with `is_current`
+          count: their probe carried the holder's latest leave or death, which the holder could have refuted.
+        - In any other case, schedule another probe, or drop the takeover if it would expire before that probe."""
         takeover = self._takeovers.get(name)
         if takeover is None:
             return None

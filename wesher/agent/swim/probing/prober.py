@@ -195,13 +195,12 @@ class Prober:
     def _record_ack(self, probe: Probe, ack: Ack, source: Endpoint, now: float) -> None:
         """Record what an ack shows about the probed member: its round trip, its cluster key, whether it answers
         directly, and whether it is idle."""
-        # Has the ack come directly from the member, or through an intermediary? There are three signs of a direct one:
-        # 1. It is in time: no intermediary has been asked yet. Asking them sets `indirect_ping_at` to infinity.
-        # 2. It comes from the address at which the member is pinged.
-        # 3. It has a payload, which intermediaries don't forward. This identifies a hidden member's ack, which comes
-        #    from another address, its router's.
+        # An ack is in time if no intermediary has been asked yet. Asking them sets `indirect_ping_at` to infinity.
         is_in_time = probe.indirect_ping_at < inf
+        # An ack in time counts as coming from the pinged address. A later one may be an intermediary's, so check it.
         is_from_its_address = is_in_time or self._is_from_member(probe.name, source)
+        # A hidden member's direct ack comes from another address, its router's. Such an ack is recognised by its
+        # payload, which intermediaries don't forward.
         is_direct = is_from_its_address or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
 
         if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:

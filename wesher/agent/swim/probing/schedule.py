@@ -66,7 +66,7 @@ class ProbeSchedule:
             members, lambda member: member.state is NodeState.ALIVE and not is_hidden(member) and not is_go_node(member)
         )
 
-        # `_follow_table` resets these whenever the member table changes.
+        # `_follow_table` resets the fields in this paragraph whenever the member table changes.
         self._revision: object = None  # the table's revision at the last reset
         self._watcher_by_name: dict[str, Member] = {}  # for each hidden member, the public one that probes it
         self._watched: list[Member] = []  # the members that this node watches
@@ -76,6 +76,7 @@ class ProbeSchedule:
         self._rounds_begun = 0
         self._skip_through_interval = 0  # this hidden node probes nobody until `_interval_number` is past this
 
+        # These outlast a change in the table.
         self._interval_number = 0  # counts the probe intervals
         self._next_idle_probe_at = -inf  # the earliest time for this hidden node's next probe, if it is idle
         self._watched_at = -inf  # when a public member last pinged this hidden node
@@ -112,8 +113,8 @@ class ProbeSchedule:
             if has_wrapped:
                 is_new_round = True
 
-        # If the search has given up, `member` is covered as well. The last line still returns it for a probe, unless it
-        # is idle and this node has no news for it.
+        # If the search has given up, it has stopped at a covered member. Skip that member too if it is idle and this
+        # node has no news for it. Otherwise it is probed in spite of its watcher.
         if member is not None and member.name in self._idle_names and self.needs_no_contact(member, now):
             return None, is_new_round
         return member, is_new_round
