@@ -40,7 +40,7 @@ def find_revocation_source(event: PushPullFinished) -> RevocationSource | None:
     An attacker could listen at an address of their own, and forward each connection to another member. All sources
     would in time have the attacker's address, and the attacker could then cut them all off at once."""
     certificate = read_chain(event.chain)
-    if certificate is None or certificate.token is not None:
+    if certificate is None or certificate.token is not None:  # a token has admitted the member, not an owner
         return None
     entry = event.first_entry  # in which the member describes itself
     if entry is None or entry.name != certificate.name:
@@ -48,7 +48,7 @@ def find_revocation_source(event: PushPullFinished) -> RevocationSource | None:
 
     advertised = make_endpoint(entry.addr, entry.port)
     meta = decode_or_none(entry.meta)
-    is_hidden = advertised.ip == certificate.address
+    is_hidden = advertised.ip == certificate.address  # a hidden member advertises its overlay address
     if meta is None or is_hidden or not advertised.port:
         return None
 

@@ -87,8 +87,10 @@ class RequestedResets:
 
         `requests` has the peers that report their handshakes to this node as unanswered. It maps each one's public key
         to the incarnation of its report."""
-        # Forget a fulfilled request once it is withdrawn. One with another incarnation counts as a new request.
-        self._fulfilled_requests = dict(self._fulfilled_requests.items() & requests.items())
+        # Remember a fulfilled request only while the peer still makes it, with the same incarnation. Another
+        # incarnation counts as a new request.
+        unchanged_requests = self._fulfilled_requests.items() & requests.items()
+        self._fulfilled_requests = dict(unchanged_requests)
 
         due = []
         for key, incarnation in requests.items():

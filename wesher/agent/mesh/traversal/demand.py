@@ -47,12 +47,13 @@ class Demand:
     def observe(self, tx_bytes: int, last_handshake: int, now: float, *, has_relayed: bool = False) -> bool:
         """Record a reading of WireGuard's counter, and return whether other programs have used the tunnel lately.
 
-        Their bytes since the last reading go into a leaky bucket, whose level decides. The bucket is left alone if the
-        counter also includes an unknown amount from the agent: from one of gossip's TCP streams, from gossip that was
-        queued until a new handshake, or because the tunnel `has_relayed` the packets of another."""
-        is_free_of_streams = self._observed_at > self._stream_ends_at
+        What they have sent since the last reading goes into a leaky bucket. The tunnel counts as used while the bucket
+        holds at least BUSY_BYTES. `has_relayed` means that the tunnel has also carried another tunnel's packets."""
+        # Update the bucket only if the agent knows its own share of the bytes since the last reading. It doesn't after
+        # one of gossip's TCP streams, after a new handshake (which releases queued gossip), or after relaying.
+        streams_ended_before_last_reading = self._observed_at > self._stream_ends_at
         is_same_session = last_handshake == self._last_handshake
-        if is_free_of_streams and is_same_session and not has_relayed:
+        if streams_ended_before_last_reading and is_same_session and not has_relayed:
             foreign_bytes = tx_bytes - self._tx_bytes - self._own_bytes
             leaked_bytes = LEAK_BYTES_PER_S * (now - self._observed_at)
             level = self._level + foreign_bytes - leaked_bytes
