@@ -61,19 +61,20 @@ def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> Sa
 
 
 def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> ClusterKeys:
-    """Return the configured or saved keys, or a new one. Add state file warnings to `remarks`, and log any others."""
+    """Return the configured or saved keys, or a new one. If the configured key replaces the saved one, add that to
+    `remarks`, the warnings about the state file. If the configured key is obsolete, log a warning."""
     if saved.cluster_key is None:
         return ClusterKeys.from_key(config.cluster_key or secrets.token_bytes(CLUSTER_KEY_SIZE))
     keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
     if config.cluster_key is None:
         return keys
 
-    new_keys, remark = apply_configured_key(keys, config.cluster_key)
-    if remark is not None:
+    new_keys, reason_to_ignore = apply_configured_key(keys, config.cluster_key)
+    if reason_to_ignore is not None:  # a rotation has made the configured key obsolete
         log.warning(
             "the cluster key of --cluster-key, --cluster-key-file or WESHER_CLUSTER_KEY %s; set it to the newer "
             "key (wesher key show%s), or remove it",
-            remark,
+            reason_to_ignore,
             get_setup().interface_option,
         )
     elif new_keys.primary.key != saved.cluster_key:
