@@ -274,7 +274,8 @@ class HolePuncher:
     async def _exchange_offers(self, pair: _Pair, relay: Endpoint) -> Attempt | RelayReason:
         """Swap offers with the peer, plan the attempt from both, and wait for the relay's signal to start it.
         Return the attempt, or else why the tunnel stays relayed."""
-        own_offer = pair.schedule.complete(self._make_offer(pair), monotonic())
+        basic_offer = self._make_offer(pair)
+        own_offer = pair.schedule.complete(basic_offer, monotonic())  # adds the failure count and the time left to wait
         request = replace(own_offer, wants_answer=True)
         await self._repeat(pair, [(pair.gossip, request)], is_answered=lambda: pair.peer_offer)
         if pair.peer_offer is None:
@@ -311,10 +312,10 @@ class HolePuncher:
         pair.schedule.attempted_at = pair.signalled_at
         punch_at = pair.signalled_at + attempt.delay_s
 
-        # If the helper sets the endpoint after `late_at`, a failure is this host's own fault. Work that time out before
-        # the punch: `setup_s` is how long the helper has taken recently, so a slow punch could raise its own limit.
+        # If the helper sets the endpoint after `late_at`, a failure is this host's own fault.
+        usual_setup_s = self._path_monitor.setup_s  # read before the punch, because a slow punch could increase it
+        allowed_setup_s = 2 * usual_setup_s
         margin_s = PROBING_S / 2
-        allowed_setup_s = 2 * self._path_monitor.setup_s
         late_at = punch_at + margin_s + allowed_setup_s
 
         await asyncio.sleep(punch_at - monotonic())
@@ -332,7 +333,8 @@ class HolePuncher:
             return True
 
         await self._path_monitor.end_punch(pair.public_key, keeps_session=True)
-        self._gossip.send(pair.gossip, b"")  # in case the peer has heard us: its WireGuard follows this packet
+        # The peer's WireGuard may have moved to the direct path. Any packet through the relay moves it back.
+        self._gossip.send(pair.gossip, b"")
         self.results["failed"] += 1
         pair.schedule.on_failed(monotonic(), is_own_fault=is_late)
         log.info("tunnel to %a: no direct path to %s, so it stays relayed", pair.name, attempt.endpoint)
@@ -368,9 +370,9 @@ class HolePuncher:
         if pair.located is not None and is_nat_endpoint(pinned, *pair.located):
             endpoints[pair.located.ip.version] = pair.located
 
-        # Offer no IPv4 endpoint if this node's router forwards WireGuard's port to a neighbour. If this node sent to
-        # the peer, the router would use that same port as the source. It would then take the peer's packets for the
-        # neighbour to be replies, and deliver them to this node.
+        # Offer no IPv4 endpoint if the router forwards WireGuard's port to another node, N. This node's packets to the
+        # peer would leave the router from that same port. When the peer then sent to N, the router would mistake those
+        # packets for replies to this node, and N would never get them.
         if 4 in endpoints and self._path_monitor.is_behind_forwarding_router(endpoints[4].ip):
             del endpoints[4]
 

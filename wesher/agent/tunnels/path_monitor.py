@@ -224,15 +224,17 @@ class PathMonitor:
 
     def on_applied(self, active_peers: Mapping[str, Peer], names: Collection[str]) -> None:
         """Record and log the paths that the helper has set, and tell gossip and the relay which peers have a tunnel.
+        Schedule a packet into each tunnel that needs a handshake at once.
 
         `names` are those that `choose` has returned, and any others that have changed in `active_peers`."""
         former_peers = self._peers
         self._peers = active_peers
         former_addresses = [former_peers[name].overlay_addr for name in names if name in former_peers]
-        if former_peers:
+        are_all_new = not former_peers
+        if are_all_new:
+            changed_peers = list(active_peers.values())  # even those that `names` leaves out
+        else:
             changed_peers = [active_peers[name] for name in names if name in active_peers]
-        else:  # nothing is on record yet, so even the peers that `names` leaves out are new
-            changed_peers = list(active_peers.values())
 
         for address in former_addresses:
             del self._names[address]
@@ -245,10 +247,10 @@ class PathMonitor:
         if urgent_keys:
             asyncio.get_running_loop().call_later(URGENT_PACKET_DELAY_S, self._send_into_tunnels, urgent_keys)
 
-        if former_peers:
+        if are_all_new:
+            self._update_transport(changed_peers, instead_of=None)  # replaces all of the relay's clients
+        else:
             self._update_transport(changed_peers, instead_of=former_addresses)
-        else:  # replace all of the relay's clients
-            self._update_transport(changed_peers, instead_of=None)
         self._changed.set()
         self._has_applied.set()  # wakes the tasks that are waiting in `_carry_out`
         self._has_applied.clear()
@@ -447,12 +449,14 @@ class PathMonitor:
         self._reaches[name] = reach
 
         if identity.is_hidden and reach.needs_traversal:
-            self._hidden_ports[name] = identity.port if member is None else member.port
+            if member is not None:
+                self._hidden_ports[name] = member.port
+            else:
+                # Gossip doesn't list this peer now. The nodes of a mesh all use the same gossip port, so take ours.
+                self._hidden_ports[name] = identity.port
 
-        # Is this node public through a forwarded port, and the peer a hidden node on the same link?
-        is_public_behind_nat = identity.local_ip is not None and not identity.is_hidden
-        is_peer_hidden = reach.advertised is None
-        if is_public_behind_nat and is_peer_hidden and any(is_same_link(ip, identity.own_ip) for ip in reach.addresses):
+        is_peer_hidden = reach.advertised is None  # a hidden node advertises no address outside the overlay
+        if is_peer_hidden and self._is_public_behind_same_router(reach.addresses):
             self._hidden_neighbours.add(name)
 
         is_live_and_public = reach.is_live and not is_peer_hidden
@@ -460,6 +464,17 @@ class PathMonitor:
             self._relays[name] = member
             if member.state is NodeState.SUSPECT:
                 self._suspect_relays.add(name)
+
+    def _is_public_behind_same_router(self, peer_addresses: Iterable[Address]) -> bool:
+        """Return whether this node is public through a NAT router, and has one of `peer_addresses` on its link."""
+        identity = self._node.identity
+        if identity.is_hidden:
+            return False
+
+        address_behind_nat = identity.local_ip
+        if address_behind_nat is None:
+            return False  # this node advertises the host's own address, so no NAT translates it
+        return any(is_same_link(address, address_behind_nat) for address in peer_addresses)
 
     def _forget_peer(self, name: str) -> None:
         for by_name in (self._wanted, self._reaches, self._relays, self._hidden_ports):

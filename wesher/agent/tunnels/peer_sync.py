@@ -423,7 +423,8 @@ class PeerSync:
     def _mark_peers(
         self, replaced_peers: Mapping[str, Peer | None], subnets: Mapping[str, int], deferred_names: Set[str]
     ) -> bool:
-        """Set two fields ("marks") of the peers in `_wanted`. Return whether any peer is new, changed or to be reset.
+        """Set `subnets` and `is_name_deferred` (the "marks") of the peers in `_wanted`, and compare each peer with its
+        former version. Return whether any is new, changed or to be reset.
 
         replaced_peers    for each name that this sync has updated, the former peer or None
         subnets           for each gateway's name, the new value of `Peer.subnets`
@@ -444,13 +445,15 @@ class PeerSync:
             if peer.subnets != subnet_bits or peer.is_name_deferred != is_deferred:
                 peer = replace(peer, subnets=subnet_bits, is_name_deferred=is_deferred)
 
-            if former_peer is None or peer != former_peer or peer.is_reset:  # comparing peers ignores `is_reset`
+            # `_list_differences` takes any new object for a change, so an unchanged peer gets its former object back.
+            # `!=` ignores `is_reset`, which is therefore tested separately.
+            if former_peer is None or peer != former_peer or peer.is_reset:
                 has_news = True
                 self._wanted[name] = peer
             elif former_peer.is_reset:
-                self._wanted[name] = peer  # keeping the former object would reset the tunnel again
+                self._wanted[name] = peer  # unchanged, but the former object would reset the tunnel again
             else:
-                self._wanted[name] = former_peer  # unchanged, and `_list_differences` compares by identity
+                self._wanted[name] = former_peer
         return has_news
 
     def _list_underlay_addresses(self) -> set[str]:
