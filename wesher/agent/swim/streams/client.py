@@ -211,8 +211,9 @@ class Streams:
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
-        # The flag helps to explain a failure when the result is reported. A probe's ping has no such report.
-        exchange.is_request_sent = exchange.probe is None
+        is_probe_ping = exchange.probe is not None
+        if not is_probe_ping:  # the flag only serves to explain a failure, and a ping's failure isn't reported
+            exchange.is_request_sent = True
 
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             exchange.deadline = now + ADDRESS_CHECK_TIMEOUT_S
@@ -355,20 +356,23 @@ class Streams:
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
     ) -> list[StreamResult]:
-        """Dial again after the other node has treated this one as a stranger: its door (swim/door.py) has sent
-        `answer`, with its certificate, and hasn't served the request. Return an empty list if the second attempt has
+        """Dial again after the responder has treated this node as a stranger, and sent `answer` with the responder's
+        certificate instead of serving the request (swim/door.py). Return an empty list if the second attempt has
         started, and otherwise finish the exchange with a failure."""
         authority = door.authority
         responder_key = authority.authenticate(answer.chain)  # None unless its certificate is valid
-        if responder_key is not None and responder_key == authority.authenticate(authority.chain):  # this node's key
-            return self._finish(stream, TurnedAway.SAME_KEY)
+        if responder_key is not None:
+            own_key = authority.authenticate(authority.chain)
+            if responder_key == own_key:
+                return self._finish(stream, TurnedAway.SAME_KEY)
 
-        if authority.chain:
-            # This node has a certificate. Seal the request for the responder's key, if that is valid and untried.
-            is_worth_repeating = responder_key not in (None, exchange.gossip_key)
+        has_own_certificate = bool(authority.chain)
+        if has_own_certificate:
+            # Seal the request for the responder's key, if that is valid and wasn't just tried.
+            is_worth_repeating = responder_key is not None and responder_key != exchange.gossip_key
             next_gossip_key = responder_key
         else:
-            # This node has no certificate. Knock, unless that was just tried: the answer may bring it one.
+            # Knock, unless that was just tried. The answer to a knock may bring this node a certificate.
             is_worth_repeating = not exchange.is_knock
             next_gossip_key = None
 

@@ -141,8 +141,11 @@ class StreamServer:
                 return [ReportRequested(pending_request)]  # the push/pull of an address request isn't merged
             return [message, ReportRequested(pending_request)]
 
-        exchange.dead_requester = self._recall_requester(message, now)  # if it must refute its death
-        if message.nodes and self._is_reply_deferred:
+        # If this node remembers a hidden requester as dead, the answer says so, and the requester can then refute it.
+        exchange.dead_requester = self._recall_requester(message, now)
+
+        has_members_to_merge = bool(message.nodes)
+        if has_members_to_merge and self._is_reply_deferred:
             exchange.deferred_request = message
             exchange.deadline = now + DEFERRED_REPLY_DELAY_S
         else:
