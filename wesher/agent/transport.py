@@ -412,7 +412,7 @@ class GossipTransport:
     def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
         """Pass a datagram whose flow isn't cached to NAT traversal, the relay or the node.
 
-        Return False if it is junk, which no node would send, or if it has arrived where gossip is ignored.
+        Return False if it is junk, which no node would send, or gossip that came to the relay's socket or `ignored_ip`.
         `flow` is `((source address, *ancillary data), first bytes)`.
         """
         self._has_input = True
@@ -432,10 +432,13 @@ class GossipTransport:
                         self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
                     return len(data) >= MIN_DATA_BYTES  # anything shorter is junk, since WireGuard never sends it
 
+        # Replies must come from the address at which the datagram has arrived, unless that is a broadcast address.
         if local_ip is not None and local_ip not in ALL_ON_LINK.values():
-            self._arrivals[endpoint.ip] = local_ip  # replies must come from this address
-        if udp is not self._udp:  # the relay's socket gets a copy of each broadcast
-            return False
+            self._arrivals[endpoint.ip] = local_ip
+
+        is_on_relay_socket = udp is not self._udp
+        if is_on_relay_socket:
+            return False  # both sockets get each broadcast, and the node must see it only once
         if local_ip is not None and local_ip == self.ignored_ip:
             return False
         return self._node.receive_datagram(data, endpoint, now, local_ip)
