@@ -200,7 +200,11 @@ def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> St
     work (mistakes.py), or if an access rule has a destination outside the subnets that this node advertises."""
     options = check_settings({**settings, **changes})
 
-    names_with_new_value = [option.name for option in _list_changed(settings, changes) if changes[option.env_var]]
+    names_with_new_value = []
+    for option in _list_changed(settings, changes):
+        is_reset_to_default = not changes[option.env_var]
+        if not is_reset_to_default:
+            names_with_new_value.append(option.name)
     refuse_mistakes(options, names_with_new_value)
 
     subnets = [route.network for route in options.routes]
@@ -208,7 +212,8 @@ def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> St
         destination = rule.destination
         if destination is None:
             continue
-        is_advertised = any(destination[0] in subnet and destination[-1] in subnet for subnet in subnets)
+        first_address, last_address = destination[0], destination[-1]
+        is_advertised = any(first_address in subnet and last_address in subnet for subnet in subnets)
         if not is_advertised:
             raise ValueError(f"allow: {destination} is not in a subnet that this node advertises; add it to routes")
     return options

@@ -571,14 +571,19 @@ def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
     return tuple(combined_rules)
 
 
+# The parts of an access rule. Colons separate them, so an IPv6 destination needs brackets.
+_RULE_NAMES: Final = r"(?P<names>[^:]*)"  # everything up to the first colon
+_RULE_IPV6: Final = r"\[(?P<ipv6>.+)\]"  # anything in brackets
+_RULE_IPV4: Final = r"(?P<ipv4>[0-9]+\.[^:]*)"  # starts with a number and a dot, which tells it from a port
+_RULE_DESTINATION: Final = f"(?:{_RULE_IPV6}|{_RULE_IPV4})"
+_RULE_PORTS: Final = r"(?P<ports>.*)"  # everything that remains
+_RULE_SYNTAX: Final = f"{_RULE_NAMES}(?::{_RULE_DESTINATION})?(?::{_RULE_PORTS})?"  # NAMES[:DESTINATION][:PORTS]
+
+
 def parse_access_rule(text: str) -> AccessRule:
-    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets. Raises ValueError if a part is invalid."""
-    syntax = (
-        r"(?P<names>[^:]*)"
-        r"(?::(?:\[(?P<ipv6>.+)\]|(?P<ipv4>[0-9]+\.[^:]*)))?"  # the destination
-        r"(?::(?P<ports>.*))?"
-    )
-    parts = re.fullmatch(syntax, text, re.DOTALL)
+    """Parse NAMES[:DESTINATION][:PORTS], such as `anna+bob:22`, `ci:192.168.7.0/24:443` or `ci:[fd00::/64]`. Raises
+    ValueError if a part is invalid."""
+    parts = re.fullmatch(_RULE_SYNTAX, text, re.DOTALL)
     assert parts is not None  # noqa: S101 - every part is optional
 
     names = parts["names"].split("+")
