@@ -138,12 +138,11 @@ def is_guest_section(table: object) -> bool:
 
 
 def take_guest_nets(
-    tables: Mapping[str, Any], hosts: Collection[str], overlay_net: Network | None, locate: Locate
+    tables: Mapping[str, Any], hosts: Collection[str], overlay_net: Network | None, locate: Locate, *, has_owners: bool
 ) -> dict[str, GuestNet]:
     """Remove the SERVING_KEYS from a parsed file, and return the guest network of each node that has them.
 
-    `hosts` are the nodes that could serve guests, and `overlay_net` is None without an owner. Raises ValueError for the
-    first mistake.
+    `hosts` are the nodes that could serve guests. Raises ValueError for the first mistake.
     """
     nets: dict[str, GuestNet] = {}
     for name, table in tables.items():
@@ -151,7 +150,7 @@ def take_guest_nets(
             continue
 
         with locate(name, "guest-net"):
-            if overlay_net is None or overlay_net.version != 4:
+            if not has_owners or not isinstance(overlay_net, IPv4Network):
                 raise ValueError(
                     "guests in this file need owners and an IPv4 overlay-net; see: wesher guest add --help"
                 )
@@ -206,10 +205,10 @@ def read_guest_sections(
         guests[name] = guest
 
         for key, value in (("public-key", guest.public_key), ("address", guest.address)):
+            first_holder = holders.setdefault(value, name)
             with locate(name, key):
-                if value in holders and holders[value] != name:
-                    raise ValueError(f"{name} and {holders[value]} have the same {key}")
-            holders[value] = name
+                if first_holder != name:
+                    raise ValueError(f"{name} and {first_holder} have the same {key}")
     return guests
 
 

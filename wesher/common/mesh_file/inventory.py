@@ -53,7 +53,8 @@ LOCAL: Final = "local"
 """The destination that stands for the computer on which wesher-owner runs."""
 
 HEAD_KEYS: Final = ("overlay-net", "owners", "publisher")
-LOGIN_KEYS: Final = ("ssh", "podman", "docker", "kubectl", "unit", "sudo")
+_SERVICE_KEYS: Final = ("podman", "docker", "kubectl", "unit")  # each names the container or unit that runs a node
+LOGIN_KEYS: Final = ("ssh", *_SERVICE_KEYS, "sudo")
 
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
 _DESTINATION: Final = rf"(?:ssh://)?(?:{_WORD}@)?[A-Za-z0-9_][A-Za-z0-9_.:-]{{0,252}}"
@@ -214,8 +215,7 @@ def take_inventory(tables: dict[str, Any], locate: Locate) -> Inventory:
     inventory = _take_groups_and_nodes(tables, inventory, locate)
 
     hosts = _list_guest_hosts(tables.keys(), inventory.nodes)
-    owned_net = inventory.net if inventory.owners else None
-    guest_nets = take_guest_nets(tables, hosts, owned_net, locate)
+    guest_nets = take_guest_nets(tables, hosts, inventory.net, locate, has_owners=bool(inventory.owners))
 
     other_titles = {title.lower() for title in tables}
     guests = read_guest_sections(guest_tables, guest_nets, other_titles, locate)
@@ -340,22 +340,23 @@ def _take_login(table: dict[str, Any]) -> Login | None:
     destination = table.pop("ssh", None)
     needs_root_by_default = "kubectl" not in table
     needs_root = table.pop("sudo", needs_root_by_default)
-    # With "ssh" and "sudo" removed, this leaves podman, docker, kubectl and unit: what runs the node on its host.
-    runners = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
+    container_or_unit = {key: table.pop(key) for key in _SERVICE_KEYS if key in table}
 
-    is_container = "podman" in runners or "docker" in runners or "kubectl" in runners
-    is_sudo_valid = needs_root is True or (needs_root is False and is_container)  # the file may have any type here
-    if len(runners) > 1 or not is_sudo_valid:
+    is_container = "podman" in container_or_unit or "docker" in container_or_unit or "kubectl" in container_or_unit
+    is_sudo_valid = needs_root is True  # not just truthy: the file may have any type here
+    if is_container:
+        is_sudo_valid = isinstance(needs_root, bool)
+    if len(container_or_unit) > 1 or not is_sudo_valid:
         raise ValueError(
             "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
         )
 
-    if not runners:
+    if not container_or_unit:
         if destination is False:
             return None
         return Login(check_destination(destination))
 
-    key, value = runners.popitem()  # the only one
+    key, value = container_or_unit.popitem()  # the only one
     if key == "unit":
         unit = _require_text("unit", value, _UNIT, 'a service such as "wesher@lab"')
         _, _, instance = unit.partition("@")

@@ -418,12 +418,8 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
 def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_must_allow: bool) -> None:
     """Raise ValueError unless the assertion, a must-allow or a must-deny, holds on every node of `section`.
 
-    A token may admit nodes that the file doesn't list, even under a guest's name. So the assertion must hold for every
-    possible name that its patterns and the section's patterns match.
-
-    Those names can't be listed, so each `node` and `source` below may be a pattern that stands for many names. For
-    db*, we try db* itself, and each narrower pattern that a section or a rule mentions, such as db1*. That covers every
-    name: a * only comes at the end of a pattern, so if two patterns overlap, one of them contains the other.
+    It must also hold for nodes that the file doesn't list, because a token may admit them later, even under a guest's
+    name. So `node` and `source` below can be patterns, such as db*, and `_narrow` explains which ones are tried.
     """
     for node in _list_nodes_to_try(file, section):
         rules = file.select_rules(node)
@@ -442,7 +438,7 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
 
 
 def _list_nodes_to_try(file: MeshFile, section: Section) -> list[str]:
-    """Return the section's patterns, after the narrower ones to which any section gives rules or routes."""
+    """Return the narrower patterns to which any section gives rules or routes, and then this section's patterns."""
     patterns: list[str] = []
     for other in file.sections:
         if "allow" in other.values or "routes" in other.values:
@@ -451,7 +447,7 @@ def _list_nodes_to_try(file: MeshFile, section: Section) -> list[str]:
 
 
 def _list_sources_to_try(file: MeshFile, node: str, rules: Rules, assertion: AccessRule) -> list[str]:
-    """Return the assertion's patterns, after the narrower ones in the `rules` of `node`."""
+    """Return the narrower patterns in the `rules` of `node`, and then the assertion's patterns."""
     patterns: list[str] = []
     for rule in rules:
         if rule != NOBODY:
@@ -495,7 +491,18 @@ def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> 
 
 
 def _narrow(patterns: Sequence[str], candidates: Iterable[str]) -> list[str]:
-    """Return the `candidates` that lie within `patterns`, and then the `patterns` themselves, all in lower case."""
+    """Return the `candidates` that lie within `patterns`, and then the `patterns` themselves, all in lower case.
+
+    Trying these is as good as trying every name that `patterns` match. Suppose that an assertion is for db*, and the
+    file has rules for db1* and web*. The result is then db1* and db*:
+
+    - db1* stands for the names that start with db1, which have rules of their own.
+    - db* stands for all its other names, which the file treats alike.
+    - web* is left out, because it shares no name with db*.
+
+    No pattern can overlap db* only partly. A * only comes at the end, so of two patterns that share a name, one
+    contains the other.
+    """
     within = [pattern.lower() for pattern in (*candidates, *patterns) if matches(patterns, pattern)]
     return list(dict.fromkeys(within))
 
