@@ -530,14 +530,18 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
     if not after_claim:
         return meta
 
+    # One byte says how many fingerprints follow. The optional fields come after those.
     key_count = after_claim[0]
-    keys_end = 1 + key_count * FINGERPRINT_SIZE
-    if key_count > MAX_ANNOUNCED_KEYS or len(after_claim) < keys_end:
+    after_count = after_claim[1:]
+    keys_size = key_count * FINGERPRINT_SIZE
+    if key_count > MAX_ANNOUNCED_KEYS or len(after_count) < keys_size:
         return meta
-    fingerprints = tuple(after_claim[at : at + FINGERPRINT_SIZE] for at in range(1, keys_end, FINGERPRINT_SIZE))
+    fingerprint_starts = range(0, keys_size, FINGERPRINT_SIZE)
+    fingerprints = tuple(after_count[start : start + FINGERPRINT_SIZE] for start in fingerprint_starts)
+    after_keys = after_count[keys_size:]
 
     # An invalid field counts as missing.
-    fields = _parse_fields(after_claim[keys_end:])
+    fields = _parse_fields(after_keys)
     version = fields.get(_VERSION_KIND, b"").decode("latin-1")
     certificate = fields.get(_CERTIFICATE_KIND)
     if certificate is not None and not _is_proof(certificate):
