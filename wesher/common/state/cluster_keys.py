@@ -261,9 +261,12 @@ def apply_configured_key(keys: ClusterKeys, key: bytes) -> tuple[ClusterKeys, st
 def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()) -> ClusterKeys:
     """Return the ring as it is `seconds` later, without the expired keys, or the same object if no key has a timer.
 
-    `needed` lists the fingerprints of keys that may be the newest that some member has, most important first. These
-    keys move to the front of the ring in that order, because a full ring evicts from the back. If such a key is in the
-    phase USED, it doesn't expire either: its timer stays at MIN_GRACE_S or more."""
+    A member that missed a rotation still depends on an old key. `needed` lists the fingerprints of the keys with which
+    members last answered, most important first. Those keys are protected in two ways:
+
+    - They move to the front of the ring, in that order, because a full ring evicts from the back.
+    - If they are in the phase USED, they don't expire: their timers stay at MIN_GRACE_S or more.
+    """
     if all(key.seconds_left is None for key in keys.held):
         return keys
 

@@ -104,7 +104,11 @@ class StateFile:
 
     def back_up(self) -> str | None:
         """Copy the file to a new name and return that, or None if there is no file. Raises OSError if the file is too
-        large or can't be copied."""
+        large or can't be copied.
+
+        After a copy has been made, the next `save` overwrites the file without another backup, even if the state is
+        unchanged.
+        """
         try:
             old = _open(self.path)
         except FileNotFoundError:

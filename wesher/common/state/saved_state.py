@@ -214,7 +214,7 @@ def _render_extension(state: SavedState) -> dict[str, object]:
         extension["MetaForm"] = state.meta_format.value
 
     keys = state.keys
-    if keys is not None and keys != ClusterKeys.from_key(keys.primary.key):  # otherwise, ClusterKey says it all
+    if keys is not None and _has_rotation_data(keys):
         extension["Keys"] = [_render_held_key(key) for key in keys.held]
         extension["DroppedKeys"] = [_render_dropped_key(key) for key in keys.dropped]
 
@@ -229,6 +229,12 @@ def _render_extension(state: SavedState) -> dict[str, object]:
     return extension
 
 
+def _has_rotation_data(keys: ClusterKeys) -> bool:
+    """Return whether the ring holds anything that can't be rebuilt from the file's ClusterKey alone."""
+    never_rotated = ClusterKeys.from_key(keys.primary.key)
+    return keys != never_rotated
+
+
 def _render_node(node: SavedNode) -> dict[str, object]:
     """Return a member's entry in `Nodes`."""
     entry: dict[str, object] = {"Name": node.name, "Addr": node.gossip_addr}
@@ -237,7 +243,8 @@ def _render_node(node: SavedNode) -> dict[str, object]:
     if node.last_alive_at is None:
         return entry
 
-    # These go into an object of their own, because newer memberlists have a State that is a number.
+    # Our fields go into the object `Wesher`, so that their names can't clash with Go's. For example, newer memberlists
+    # expect a number in a node's `State`, and would refuse the whole file if we saved `last_state` there as text.
     extension: dict[str, object] = {"Seen": node.last_alive_at, "Last": node.last_state.value}
     if node.has_answered:
         extension["Answered"] = True
