@@ -128,7 +128,7 @@ def probe_mesh(
     signing: SelfSigning | None,
 ) -> MeshView:
     """Return the mesh as a contact sees it, or raise CommandError if this host can't join it as `own_name`. If the host
-    is already a member, `status` is its daemon's."""
+    is already a member, `status` is its daemon's. `signing` is set if the host joins with an autoscaling token."""
     own_public_key = b"" if status is None else base64.b64decode(status.node.public_key)
     token_key = b"" if signing is None else signing.grant.public_key
     try:
@@ -138,17 +138,18 @@ def probe_mesh(
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
 
-    if view.cluster_key is None:
+    has_any_answer = view.cluster_key is not None
+    if not has_any_answer:
         _refuse_to_join(_diagnose_silence(contacts, view.failures, signing))
     if signing is not None:
         signing.check_revocations(view.revocations)
 
-    if view.namesake is not None:
+    if view.namesake is not None:  # another host already has our name
         fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
         _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name))
-    if not view.contacts:
+    if not view.contacts:  # the only node that answered is this host itself
         _refuse_to_join(Fault.ONLY_MEMBER())
-    if view.unreached is not None:
+    if view.unreached is not None:  # a contact answers, but the members advertise addresses that we can't reach
         _refuse_to_join(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
     return view
 

@@ -41,15 +41,14 @@ _POLL_INTERVAL_S: Final = 0.2
 
 
 def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitation:
-    """Return `invitation` with the owners that this host is to obey. Raises CommandError unless it comes from the
-    `pinned` ones, if there are any.
+    """Return `invitation` with the owners that this host is to obey. `pinned` are the owners in --owner, if any.
 
-    The node that printed the token could have added itself to the list, so of a signed token's owners, only the signer
-    counts.
+    Raises CommandError if a plain token names other owners than the pinned ones, or if an autoscaling token isn't
+    signed by an owner.
     """
     grant = invitation.grant
     net = ip_network(invitation.overlay_net)
-    if grant is None:
+    if grant is None:  # a plain token, which has no signature to check
         if pinned and set(pinned) != set(invitation.owners):
             raise CommandError("the token's owners do not match --owner; nothing was changed")
         return invitation
@@ -66,7 +65,9 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
 
     if pinned:
         return replace(invitation, owners=pinned)
-    return replace(invitation, owners=signers[:1])
+
+    # The node that printed the token could have added itself to the token's owners, so trust only the one who signed.
+    return replace(invitation, owners=(signers[0],))
 
 
 def check_expiry(grant: Grant) -> None:

@@ -36,12 +36,9 @@ _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
 
 
 def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
-    """Return the token's settings as variables.
-
-    WESHER_JOIN only gets DNS names and contacts with a port, because plain addresses go to the state file. A token
-    without a grant leaves WESHER_ADDRESS_RANGE alone, so a node that an earlier token has admitted keeps its address.
-    """
+    """Return the settings in a token as environment variables."""
     settings = {
+        # Only the contacts that have a DNS name or a port. Plain addresses go to the state file instead.
         "WESHER_JOIN": ",".join(map(str, invitation.lasting_contacts)),
         "WESHER_OVERLAY_NET": invitation.overlay_net,
         "WESHER_CLUSTER_PORT": str(invitation.cluster_port),
@@ -49,6 +46,9 @@ def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
         "WESHER_HOSTS_SUFFIX": invitation.hosts_suffix,
         "WESHER_OWNER": describe_value(invitation.owners),
     }
+
+    # Only an autoscaling token has a grant, and with it an address range. For other tokens, the variable is omitted
+    # instead of emptied, so that a node keeps the address that an earlier autoscaling token gave it.
     if invitation.grant is not None:
         settings["WESHER_ADDRESS_RANGE"] = str(invitation.grant.addresses)
     if invitation.node_name:
