@@ -58,19 +58,19 @@ def check_environment(start: PlannedStart) -> CheckOutput:
 def check_privileges(start: PlannedStart) -> CheckOutput:
     """Check that this user has the privileges that the start needs."""
     uid = os.geteuid()
-    has_helper = Component.HELPER in start.components  # as a separate service
-    if start.is_root_assumed:
+    is_separate_helper = Component.HELPER in start.components  # otherwise, the launcher is being checked
+    if start.is_root_assumed:  # this user isn't root, and lacks CAP_NET_ADMIN
         yield warning(
             f"uid {uid} cannot start wesher without CAP_NET_ADMIN; this checks a start by root, so use sudo to see "
             "everything"
         )
-    elif has_helper and not has_capability(NET_ADMIN):
+    elif is_separate_helper and not has_capability(NET_ADMIN):  # root, but with that capability removed
         yield error(str(Fault.NEEDS_NET_ADMIN()))
     elif uid == 0:
         yield ok("root; wesher drops this privilege after starting")
-    elif has_helper:
+    elif is_separate_helper:
         yield ok(f"CAP_NET_ADMIN as uid {uid}")
-    else:  # without root, the launcher starts agent and helper under its own user
+    else:  # the launcher has the capability, but without root, it starts agent and helper under its own user
         yield ok(f"CAP_NET_ADMIN as uid {uid}; both processes will run as this user")
 
 

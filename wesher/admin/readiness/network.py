@@ -194,7 +194,9 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
 
 def check_backend(start: PlannedStart) -> CheckOutput:
     """Report which WireGuard would be used, the kernel's or wireguard-go. Raises LaunchError if there is none."""
-    if Component.HELPER in start.components and not _will_provide_wireguard(start):
+    # A separate helper can't start wireguard-go. Unless systemd does that for it, it must use what is there already.
+    is_separate_helper = Component.HELPER in start.components
+    if is_separate_helper and not _can_service_start_wireguard_go(start):
         yield from _check_helper_backend(start)
         return
 
@@ -203,21 +205,25 @@ def check_backend(start: PlannedStart) -> CheckOutput:
         yield from _check_wireguard_go(start)
         return
 
-    is_in_kernel = predict_kernel_wireguard()  # None if this host doesn't show it
+    is_in_kernel = predict_kernel_wireguard()
     if is_in_kernel:
         yield ok("in the kernel")
         return
-    if is_in_kernel is None:
+
+    # Either the kernel lacks WireGuard, or there is no way to tell.
+    is_support_unknown = is_in_kernel is None
+    is_support_missing = is_in_kernel is False
+    if is_support_unknown:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
 
     may_fall_back = kind != "kernel"
     if may_fall_back:
         yield from _check_wireguard_go(start)
-    elif is_in_kernel is False:
+    elif is_support_missing:
         raise make_no_wireguard_error(kind)
 
 
-def _will_provide_wireguard(start: PlannedStart) -> bool:
+def _can_service_start_wireguard_go(start: PlannedStart) -> bool:
     """Return whether a service's start will bring up wireguard-go, should the helper need it."""
     with closing(links.open_rtnetlink()) as routing:
         return start.service is not None and links.find_link(routing, start.pinned.interface) is None
@@ -270,7 +276,7 @@ def _describe_own_use_of_port(start: PlannedStart, preflight: Preflight) -> str:
         return f"in use, probably by the helper of interface {start.pinned.interface}"
 
     with suppress(LaunchError):  # the check of the interface reports this
-        if start.is_running is False and _has_stale_link(start):
+        if start.is_running is False and _has_wesher_link(start):
             return f"{start.pinned.wireguard_port} is in use by the interface that will be replaced"
     return ""
 
@@ -285,7 +291,7 @@ def _is_port_held_by_wireguard_go(pinned: Pinned) -> bool:
 
 
 def check_interface(start: PlannedStart) -> CheckOutput:
-    """Check that the interface name is free, or that an earlier run left the interface."""
+    """Check that the interface name is free or belongs to wesher. Raises LaunchError if another program has it."""
     name = start.pinned.interface
     if Component.HELPER in start.components:
         reusable_link = _describe_reusable_link(start)
@@ -293,11 +299,12 @@ def check_interface(start: PlannedStart) -> CheckOutput:
             yield ok(reusable_link)
             return
 
+    may_be_running = start.is_running is None  # this user can't tell
     if start.is_running:
         yield ok(f"{name} is not checked, because wesher is running")
-    elif not _has_stale_link(start):
+    elif not _has_wesher_link(start):
         yield ok(f"{name} is free")
-    elif start.is_running is None:  # this user can't tell
+    elif may_be_running:
         yield warning(f"{name} belongs to wesher, which may be running; use sudo to be sure")
     else:
         yield ok(f"{name} is left over from an earlier run, and will be replaced")
@@ -316,8 +323,8 @@ def _describe_reusable_link(start: PlannedStart) -> str:
     return f"{name} belongs to wireguard-go, and will be used" if is_userspace else ""
 
 
-def _has_stale_link(start: PlannedStart) -> bool:
-    """Return whether an earlier run left the link. Raises LaunchError if the link belongs to another program."""
+def _has_wesher_link(start: PlannedStart) -> bool:
+    """Return whether the link exists, and wesher made it. Raises LaunchError if the link belongs to another program."""
     in_kernel = bool(start.options.wireguard != "userspace" and predict_kernel_wireguard())
     with closing(Preflight(start.pinned)) as preflight:
         return preflight.has_stale_link(in_kernel=in_kernel)
@@ -455,10 +462,15 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
         if needs_options:
             command += f" --interface {interface} --routes {_format_subnets(networks)}"
         yield warning(f"packets from the mesh to {_format_subnets(unforwarded)} are not forwarded; run: {command}")
-    elif can_read_rules:  # all subnets are forwarded, but the setup may still deserve a warning
-        plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
-        _, warnings = judge(plan, read_plan_exits(plan))
-        yield from map(warning, warnings)
+    elif can_read_rules:
+        yield from _check_forwarding_obstacles(Overlay(interface, start.pinned.overlay_net, networks))
+
+
+def _check_forwarding_obstacles(overlay: Overlay) -> CheckOutput:
+    """Warn of links, sysctls and other programs' firewalls that keep forwarded packets from the overlay's subnets."""
+    plan = Forwarding([overlay])
+    _, warnings = judge(plan, read_plan_exits(plan))
+    yield from map(warning, warnings)
 
 
 def _is_forwarded(network: Network, *, can_read_rules: bool) -> bool:

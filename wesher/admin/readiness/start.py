@@ -281,19 +281,23 @@ def plan_start(options: StartOptions) -> PlannedStart:
     options contradict each other."""
     components = _find_components(options)
     if Component.HELPER in components:
-        # An agent with a separate helper refuses the helper's options on its command line. But this check covers the
-        # helper too, so those options are welcome. Emptying `command_line_names` skips that one refusal.
+        # `check_option_conflicts` refuses the helper's options on the command line of an agent. Here they are valid,
+        # because the helper's start is checked too. So pretend that no option came from the command line.
         check_option_conflicts(replace(options, command_line_names=()))
     else:
         check_option_conflicts(options)
-    is_root_assumed = components != Component.AGENT and os.geteuid() != 0 and not has_capability(NET_ADMIN)
+
+    # If this user lacks the privileges that the start needs, plan a start by root instead.
+    needs_privileges = components != Component.AGENT  # an agent on its own needs none
+    is_root_assumed = needs_privileges and os.geteuid() != 0 and not has_capability(NET_ADMIN)
 
     address_or_failure = _return_value_or_failure(lambda: choose_bind_address(options))
     key_warnings: list[str] = []
     key_or_failure = _return_value_or_failure(lambda: read_given_key(options, key_warnings.append))
 
     # After a failure, the rest of the plan makes do with a placeholder.
-    address = BindAddress(IPv4Address(0), b"") if isinstance(address_or_failure, START_FAILURES) else address_or_failure
+    no_address = BindAddress(IPv4Address(0), b"")
+    address = no_address if isinstance(address_or_failure, START_FAILURES) else address_or_failure
     key = None if isinstance(key_or_failure, START_FAILURES) else key_or_failure
     config = make_agent_config(options, address, key)
 
