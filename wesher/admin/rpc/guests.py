@@ -372,25 +372,26 @@ def _collect_excepted_networks(guests: Sequence[Guest]) -> set[Network]:
 
 
 def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
-    """Yield the request's guests as the link's file has them. `present` are the guests that it has now."""
+    """Yield the request's guests in the form in which the link's file stores them. `present` are those in it now."""
     # A guest that uses this node as its exit must not reach the public addresses of this node or its router.
     outer_addresses: tuple[Network, ...] = ()
     if any(guest.has_exit for guest in request.guests):
-        fallback = _collect_excepted_networks(present)  # in case the lookup fails
-        outer_addresses = guest_link.list_outer_addresses(daemon, request.host, fallback)
+        former_outer_addresses = _collect_excepted_networks(present)  # used if the lookup fails
+        outer_addresses = guest_link.list_outer_addresses(daemon, request.host, former_outer_addresses)
 
     for guest in request.guests:
         if not guest.public_key or not guest.address:  # `_check_guests` has refused these already
             continue
+
         uses_name_server = guest.has_names or guest.has_exit
         yield Guest(
             name=guest.name.raw,
             public_key=encode_key(guest.public_key),
             address=guest.address,
             reach=guest.reach,
-            names=daemon.interface if uses_name_server else "",
+            names=daemon.interface if uses_name_server else "",  # the mesh whose names the guest may look up
             has_exit=guest.has_exit,
-            excepted=outer_addresses if guest.has_exit else (),
+            excepted=outer_addresses if guest.has_exit else (),  # what the guest must not reach through the exit
             is_from_file=True,
             expires_at=guest.expires_at,
         )

@@ -301,12 +301,14 @@ def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
         with suppress(FileNotFoundError):
             os.unlink(_locate_waiting_flag(file))
 
-    # Check for a trial before taking the lock. If the trial's process has died, the next start of the service must roll
-    # the trial back. That start would skip the rollback if this poll happened to hold the lock.
+    # Don't take the lock during a trial. Suppose that the trial's process has died, and the service starts while this
+    # poll holds the lock. The service would conclude that the trial is still running, and would not roll it back.
     if file.is_on_trial:
         return Trying()
+
+    # If another process has the lock, don't wait, but answer Trying. The owner will poll again.
     with suppress(BlockingIOError), file.locked(on_wait=None):
-        if not file.is_on_trial:  # one may have begun before we had the lock
+        if not file.is_on_trial:  # a trial may have begun since the check above
             return _describe_current_identity(unit, file)
     return Trying()
 
