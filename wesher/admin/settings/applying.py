@@ -183,8 +183,11 @@ def _plan_identity_change(
 
     before = Baseline.take(daemon, clients)
     has_namesake = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
-    # After a successful trial, the mesh is told to forget the old name in the record. If another node has that name
-    # too, the mesh must not forget it, so record the new name in its place.
-    recorded_old_name = new_name if has_namesake else former_name
-    record = prepare_record(file, old, Identity(recorded_old_name), Identity(new_name))
+
+    # After the trial, the mesh is told to forget whichever name in the record this node doesn't have.
+    if has_namesake:
+        # Another node has the former name too, so the mesh must not forget it. Leave it out of the record.
+        record = prepare_record(file, old, Identity(new_name), Identity(new_name))
+    else:
+        record = prepare_record(file, old, Identity(former_name), Identity(new_name))
     return IdentityTrial(unit, file, daemon, before, record)

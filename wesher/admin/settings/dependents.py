@@ -51,9 +51,8 @@ def _describe_conflict(setting: str, port: int, names: Collection[Name]) -> str:
 def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], may_relay: Callable[[str], bool]) -> str:
     """Return why this node must remain a relay, or "".
 
-    It must if hidden peers need a relay, and no other relay can take over. The saved nodes in `known` show which peers
-    are relays now. `may_relay` says whether the mesh file lets a node stay one. A relay for which it doesn't may be
-    about to stop relaying too, so it can't take over.
+    It must if hidden peers (those behind NAT) need a relay, and no other relay can take over. The saved nodes in
+    `known` show which peers are relays now. `may_relay` says whether the mesh file lets the named node remain a relay.
     """
     other_relays = _list_live_relays(status, known)
     hidden_peers = [peer for peer in status.peers if peer.is_hidden]
@@ -61,10 +60,15 @@ def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], may_rela
     # Two hidden peers need a relay to reach each other. A single one needs it if its tunnel is carried over TCP.
     is_relay_needed = len(hidden_peers) > 1 or any(peer.is_carried for peer in hidden_peers)
 
-    if status.node.hidden or not is_relay_needed:
+    if status.node.hidden:  # a node behind NAT is no relay in the first place
         return ""
+    if not is_relay_needed:
+        return ""
+
+    # Another relay can take over if the mesh file lets it remain one. Otherwise it may be about to stop relaying too.
     if any(may_relay(name) for name in other_relays):
         return ""
+
     names = abbreviate_list([peer.name for peer in hidden_peers])
     return (
         f"this would leave no relay for {names}, behind NAT; "

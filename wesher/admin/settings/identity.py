@@ -318,11 +318,9 @@ def _forget_other_names(daemon: Daemon, names: Collection[str]) -> None:
 
 
 def retire_loser_when_possible(file: SettingsFile) -> None:
-    """Keep trying to retire the identity that the node no longer has (`retire_loser`).
+    """Keep trying to retire the identity that the node no longer has. Raises UserError after RETIRE_TIMEOUT_S.
 
-    The lock is released between attempts, so that other commands can run. Raises UserError when time is up. If there is
-    still a key to revoke, the IdentityRecord then stays on disk, so that the next start tries again. If there is only a
-    name to forget, the record is removed, because another node may have that name by the next start.
+    The lock is released between attempts, so that other commands can run.
     """
     deadline = time.monotonic() + RETIRE_TIMEOUT_S
     while True:
@@ -334,12 +332,14 @@ def retire_loser_when_possible(file: SettingsFile) -> None:
                 return
             except UserError:
                 if time.monotonic() > deadline:
-                    _remove_record_without_keys(file)
+                    _remove_record_unless_key_to_revoke(file)
                     raise
         time.sleep(2 * _RETRY_INTERVAL_S)
 
 
-def _remove_record_without_keys(file: SettingsFile) -> None:
+def _remove_record_unless_key_to_revoke(file: SettingsFile) -> None:
+    """Remove the IdentityRecord if it only has a name for the mesh to forget, because another node may have that name
+    by the next start. A record with a key to revoke stays on disk, so that the next start tries again."""
     record = IdentityRecord.load(file)
     if record is not None and not record.old.public_key:
         record.remove(file)
