@@ -191,22 +191,19 @@ class HostsFile:
         """Remove the gaps (runs of our disabled lines) that may be removed now. A resolver that reads the file in the
         meantime still finds every other line intact."""
         content = self._read()
-        gaps = self._list_removable_gaps(content, at_exit=at_exit)
-        if not gaps:
+        first_gap = self._find_first_removable_gap(content, at_exit=at_exit)
+        if first_gap is None:
             return
         if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
             return
 
-        # Close the gaps by moving the remaining lines up to where the first gap starts.
-        start = gaps[0].start()
-        moving_lines = self._gap.sub(b"", content[start:])
-        file_end = len(content)
-        if moving_lines:
-            file_end = self._move_lines_up(moving_lines, start, sync=at_exit)  # this appends a temporary copy of them
-
-        # Whatever now follows the moved lines is left over, including that copy.
-        last_line_end = start + len(moving_lines)
-        self._cut_off(last_line_end, file_end)
+        # The tail is everything from that gap to the end of the file. All the gaps in it go, and its other lines stay.
+        tail_start = first_gap.start()
+        remaining_lines = self._gap.sub(b"", content[tail_start:])
+        if remaining_lines:
+            self._replace_tail(tail_start, remaining_lines, sync=at_exit)
+        else:
+            self._cut_off(tail_start, len(content))
 
     def _cut_off(self, start: int, end: int) -> None:
         """Remove the bytes from `start` to `end`, which was the end of the file, but keep whatever another program has
@@ -215,41 +212,45 @@ class HostsFile:
         self._write_lines(appended, start, sync=False)
         os.ftruncate(self._fd, start + len(appended))
 
-    def _list_removable_gaps(self, content: bytes, *, at_exit: bool) -> list[re.Match[bytes]]:
-        """Return the gaps (runs of our disabled lines) that may be cut out now.
+    def _find_first_removable_gap(self, content: bytes, *, at_exit: bool) -> re.Match[bytes] | None:
+        """Return the first gap (a run of our disabled lines) that may be cut out now. All later gaps may go too.
 
         Cutting out a gap moves all the lines after it. With `at_exit`, any line may move. Otherwise the operator's
         lines must stay in place, and ours may move only if the file is so small that resolvers read it in one go.
         """
         if at_exit:
-            return list(self._gap.finditer(content))
+            return self._gap.search(content)
 
         gaps = self._list_gaps_after_operators_lines(content)
         if not gaps:
-            return []
+            return None
 
         # While lines are being moved, the file also holds a temporary copy of them.
         copy_bytes = len(content) - gaps[0].start()  # an estimate
         peak_file_bytes = len(content) + copy_bytes
         if peak_file_bytes <= ONE_READ_BYTES:
-            return gaps
-        return [gap for gap in gaps if gap.end() == len(content)]  # nothing has to move for a gap at the very end
+            return gaps[0]
 
-    def _move_lines_up(self, lines: bytes, start: int, *, sync: bool) -> int:
-        """Move `lines` up to the offset `start`, from further down in the file.
+        if gaps[-1].end() == len(content):  # nothing has to move for a gap at the very end
+            return gaps[-1]
+        return None
 
-        Their names must resolve at all times, so this appends a temporary copy of them. Return the offset at which the
-        copy ends. The caller must cut it off.
+    def _replace_tail(self, tail_start: int, lines: bytes, *, sync: bool) -> None:
+        """Replace everything from `tail_start` to the end of the file with `lines`, the part of it that is to stay.
+
+        The names in `lines` must resolve at all times, so the file holds a temporary copy of them in the meantime.
         """
-        # First, the copy goes to the end of the file, behind a banner.
+        # Append the copy, with a banner in front of it.
         copy = self._line_end + lines
         copy_end = self._append(copy, sync=sync)
         copy_start = copy_end - len(copy)
 
-        # Then everything up to that banner becomes one long disabled line of ours, which is safe to overwrite.
-        self._pwrite(b"#" * (copy_start - start), start)
-        self._write_lines(lines, start, sync=sync)
-        return copy_end
+        # Fill the old tail with `#`. Along with that banner, it is now one disabled line of ours, safe to overwrite.
+        self._pwrite(b"#" * (copy_start - tail_start), tail_start)
+
+        # Write the lines in their new place, and cut off what follows: the rest of the disabled line, and the copy.
+        self._write_lines(lines, tail_start, sync=sync)
+        self._cut_off(tail_start + len(lines), copy_end)
 
     def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
         """Write `lines` over disabled ones, and return those that fit nowhere."""
@@ -268,27 +269,32 @@ class HostsFile:
         Each of our lines ends with the banner (`_line_end`), by which we recognise it. So a new line must either fill
         the rest of the gap exactly, or leave the gap's last banner intact, which keeps the remainder ours.
         """
-        content = gap.string
         last_banner_at = gap.end() - len(self._line_end)
 
         unplaced_lines = []
         start = gap.start()
         for line in lines:
             end = start + len(line)
-            fits = end == gap.end() or end <= last_banner_at
-            if not fits:
+            if end == gap.end():  # the line fills the rest of the gap exactly
+                self._blank_and_write(line, start, blank_until=last_banner_at)
+                start = end
+            elif end <= last_banner_at:  # the line leaves the last banner intact
+                next_banner_at = gap.string.index(self._line_end, end)
+                self._blank_and_write(line, start, blank_until=next_banner_at)
+                start = end
+            else:
                 unplaced_lines.append(line)
-                continue
-
-            # The new line may end in the middle of an old one, whose tail would then be read as a line of its own. So
-            # first overwrite everything up to the next banner with `#`, which makes any tail a comment. Doing that to
-            # the whole gap could make a line of 64 KiB, after which Go's resolver reads nothing more.
-            search_from = min(end, last_banner_at)  # a line that fills the gap exactly has no banner after it
-            next_banner_at = content.index(self._line_end, search_from)
-            self._pwrite(b"#" * (next_banner_at - start), start)
-            self._write_lines(line, start, sync=False)
-            start = end
         return unplaced_lines
+
+    def _blank_and_write(self, line: bytes, start: int, *, blank_until: int) -> None:
+        """Fill a gap with `#` from `start` to the offset `blank_until`, and then write `line` at `start`.
+
+        The new line may end in the middle of an old one, whose remainder would then be read as a line of its own. The
+        `#` makes that remainder a comment. Don't blank the whole gap: that could make a line of 64 KiB, after which
+        Go's resolver reads nothing more.
+        """
+        self._pwrite(b"#" * (blank_until - start), start)
+        self._write_lines(line, start, sync=False)
 
     def _list_gaps_after_operators_lines(self, content: bytes) -> list[re.Match[bytes]]:
         _, operators_end = _scan_operators_lines(content)
