@@ -252,7 +252,7 @@ class Mesh:
         if self._is_link_deleted:
             return
 
-        try_all(self._release_names, self.save, self.device.clear, partial(self.routes.delete_link, self.blocked))
+        try_all(self._update_names, self.save, self.device.clear, partial(self.routes.delete_link, self.blocked))
         self._is_link_deleted = True
         self.peers = PeerTable()
 
@@ -266,14 +266,14 @@ class Mesh:
         """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs regularly,
         and soon after any change to the host's networks."""
         try:
-            try_all(self._drop_refused, self._expire_names_and_blocks)
+            try_all(self._drop_refused, self._write_names_and_unblock)
         except OSError:
             self.failure_count += 1
             raise
 
     def write_names(self) -> bool:
-        """Bring the names, the records and the hosts file up to date, and return whether the file lacked a name."""
-        held_addresses = self._release_names()
+        """Release expired names, write the records and the hosts file, and return whether that file lacked a name."""
+        held_addresses = self._update_names()
         self.save()
 
         # A name must only ever point to a blocked address, and that goes for this node's too.
@@ -542,28 +542,29 @@ class Mesh:
 
     # --- releasing names and unblocking addresses
 
-    def _release_names(self) -> Collection[Address]:
-        """Release the held names that may no longer stay, and then let each nameless peer claim its name if it is free.
+    def _update_names(self) -> Collection[Address]:
+        """Release the names that may no longer stay, and let each nameless peer claim its name. This writes no file.
 
-        A name is *held* if it stays although its peer is gone (names.py). Return the addresses of the held names. This
-        includes those that `Names.expire` has just released, which is harmless: `Names.write` only looks up names that
-        still exist.
+        Return the addresses whose peer is gone, but to which a name may still point.
         """
         around = self.host.surroundings()
         named_addresses = set(self.names.entries)
         idle_addresses = named_addresses.difference(self.peers.by_address, self.unconfirmed.values())  # without a peer
 
-        idle_s = {}  # how long each address has been without a tunnel
+        # First, release the names whose address is unsafe to point to.
+        idle_s = {}  # how long each of the other addresses has been without a tunnel
         for address in idle_addresses:
             if self._may_hold_name(address, around):
                 last_tunnel_at = self.blocked[address]
                 idle_s[address] = self.clock() - last_tunnel_at
             else:
                 self.names.release(address)
+
+        # Then apply the rules for the names themselves, such as revocations and the limits on idle time and number.
         self.names.expire(idle_s, self.revoked.keys)
 
         self._name_nameless_peers()
-        return idle_s.keys()
+        return idle_s.keys()  # some may just have lost their name, but `Names.write` ignores those
 
     def _name_nameless_peers(self) -> None:
         """Let each accepted peer whose address has no name claim its name, if that is free."""
@@ -598,8 +599,8 @@ class Mesh:
         direct_routes = self.host.read_own_routes().direct
         self.routes.unblock_all(self.blocked, direct_routes)
 
-    def _expire_names_and_blocks(self) -> None:
-        """Write the names, and then unblock the addresses that no longer need to be blocked."""
+    def _write_names_and_unblock(self) -> None:
+        """Write the current names to the hosts file, and then unblock the addresses that no longer need a block."""
         # WireGuard may still have peers that we haven't accepted, such as the previous helper's. Nothing is unblocked
         # until the agent has set them again, or they have been dropped.
         if self.unconfirmed:
@@ -611,21 +612,25 @@ class Mesh:
 
         former_report = self.names.report
         try:
-            self.write_names()
+            self.write_names()  # this also releases the names that point to the addresses in `to_unblock`
         except OSError:  # the agent sees this error at its next WRITE_HOSTS
-            # Stale names may still point to these addresses. So unblock only those inside a network that the
-            # administrator has configured. There, a block would cut this host off from a part of that network, which
-            # is worse than a stale name.
+            # The hosts file may still have those names, so their addresses stay blocked. The exception is an address
+            # inside a network that the administrator has configured. A block there cuts this host off from a part of
+            # that network, which is worse than a stale name.
             to_unblock = [address for address in to_unblock if rules.covers(around.networks, address)]
-        if self.names.report != former_report:
+        if self.names.report != former_report:  # the report tells the agent which names got no line or have no peer
             self.has_news = True
 
         for address in to_unblock:
-            # The tunnel route is normally gone. If it isn't, this is the last chance to remove it, because repairs.py
-            # looks only at blocked addresses.
-            self.remove_tunnel(address)
-            self.routes.unblock(address)
-            del self.blocked[address]
+            self._unblock(address)
+
+    def _unblock(self, address: Address) -> None:
+        """Remove the blocking route of `address`, and anything that is left of its tunnel."""
+        # The tunnel route is normally gone. If it isn't, this is the last chance to remove it, because repairs.py looks
+        # only at blocked addresses.
+        self.remove_tunnel(address)
+        self.routes.unblock(address)
+        del self.blocked[address]
 
     def _check_while_unconfirmed(self) -> None:
         """Save the deadline of the unconfirmed peers, and keep the previous helper's names in the hosts file. In a mesh
