@@ -143,8 +143,8 @@ class Names:
     def claim(self, peer: Peer) -> None:
         """Give the accepted `peer` its name, in place of any entry with the same address or hosts name.
 
-        Nothing happens in three cases, each with a comment below. A *hosts name* is a node's name as it appears in the
-        hosts file, with any suffix.
+        A *hosts name* is a node's name as it appears in the hosts file, with any suffix. Nothing happens if the agent
+        has deferred a new name, if the name is reserved, or if a token would replace an owner's approval.
         """
         hosts_name = rules.add_suffix(self._pinned, peer.name)
         former_address = self._address_of.get(hosts_name.lower())
@@ -159,8 +159,12 @@ class Names:
         if former_address is not None and self.is_reserved(former_address, peer):
             return
 
+        self._add_with_admission(peer, former_entry)
+
+    def _add_with_admission(self, peer: Peer, former_entry: Entry | None) -> None:
+        """Add an entry that says how `peer` was admitted, unless a token would replace an owner's approval."""
         if not rules.needs_certificate(self._pinned, peer.name):
-            # Record only the peer's own key. It may show a certificate with a token's key, but that may be invalid.
+            # Any certificate that this peer shows may be invalid. So record only the peer's own key, and no token's.
             self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
             return
 
@@ -169,8 +173,8 @@ class Names:
             self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
             return
 
-        # The peer's certificate comes from a token. If the former entry says that an owner has approved the node, this
-        # is an older certificate, and the agent must not be able to downgrade the entry with it.
+        # The peer's certificate comes from a token. An owner may have approved the node since, and a hostile agent
+        # could then send us this older certificate to downgrade the entry. So an approved entry stays as it is.
         was_approved = former_entry is not None and former_entry.admission is Admission.APPROVED
         if not was_approved:
             self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
