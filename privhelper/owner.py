@@ -55,6 +55,11 @@ class Proof(NamedTuple):
         """Decode a proof, whose trailing zeros may be omitted."""
         return cls(*PROOF.unpack(data.ljust(PROOF.size, b"\0")))
 
+    @property
+    def has_token(self) -> bool:
+        """Whether the certificate claims to be signed by a token, and not directly by an owner."""
+        return self.prefix_length != 0
+
 
 def certificate_statement(name: str, public_key: bytes, gossip_key: bytes, address: Address) -> bytes:
     return CERTIFICATE + bytes([len(name)]) + name.encode("ascii") + public_key + gossip_key + address.packed
@@ -88,22 +93,22 @@ def get_prefix_length(peer: Peer) -> int:
 def list_revocable_keys(public_key: bytes, certificate: bytes) -> list[bytes]:
     """Return the keys whose revocation excludes a peer: its own, and that of the token that admitted it."""
     proof = Proof.unpack(certificate)
-    return [public_key, proof.token_key] if proof.prefix_length else [public_key]
+    return [public_key, proof.token_key] if proof.has_token else [public_key]
 
 
 def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
     """Return whether one of `owners` has admitted `peer`, directly or through a token. Revocations aren't checked."""
     proof = Proof.unpack(peer.certificate)
     statement = certificate_statement(peer.name, peer.public_key, proof.gossip_key, peer.overlay_addr)
-    if not proof.prefix_length:  # there is no token, so an owner must have signed the certificate
+    if not proof.has_token:  # an owner must have signed the certificate
         return is_signed(owners, net, statement, proof.signature)
 
     # Otherwise an owner must have signed the token, and the token the certificate.
     scope = read_token_scope(proof, peer.name, peer.overlay_addr)
     if scope is None:
         return False
-    prefix, addresses = scope
-    token = token_statement(proof.token_key, prefix, addresses, proof.expires_at)
+    name_prefix, addresses = scope  # the token may admit only names with this prefix, at these addresses
+    token = token_statement(proof.token_key, name_prefix, addresses, proof.expires_at)
     return (
         is_derived(addresses, peer.name.encode("ascii"), peer.overlay_addr)  # only an owner hands out static addresses
         and is_signed(owners, net, token, proof.token_signature)
