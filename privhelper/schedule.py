@@ -42,15 +42,20 @@ class Schedule:
 
         There are two delays. During a *pause*, checks run but repair nothing. During a *rest*, no check runs at all.
         """
+        # Every check that was allowed to repair is followed by a pause, even if it has found nothing.
         was_paused = not self.may_repair(began)
         if not was_paused:
             self._start_pause(ended, has_found=has_found)
-        self._rest_until = ended + min(REST_FACTOR * (ended - began), LONGEST_PAUSE_S)
 
-        if has_found or was_paused:  # look again when the pause is over, to see whether the repair has lasted
-            due_at = self._repair_from
+        # The slower the check was, the longer the rest. A rest has the same upper limit as a pause.
+        duration_s = ended - began
+        self._rest_until = ended + min(REST_FACTOR * duration_s, LONGEST_PAUSE_S)
+
+        if has_found or was_paused:  # a repair may not last, or may have been put off
+            due_at = self._repair_from  # the end of the pause
         else:
-            due_at = ended + CHECK_INTERVAL_S * max(1.0, peer_count / PEERS_PER_INTERVAL)
+            interval_count = max(1.0, peer_count / PEERS_PER_INTERVAL)  # a large mesh is checked less often
+            due_at = ended + CHECK_INTERVAL_S * interval_count
         self.check_at = max(due_at, self._rest_until)
 
     def _start_pause(self, now: float, *, has_found: bool) -> None:
