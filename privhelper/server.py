@@ -294,9 +294,9 @@ class Server:
         began = time.monotonic()
         has_found_fault = self._check_and_log(may_repair=self._schedule.may_repair(began))
 
-        # The more peers we report, the later the next check is due. But it takes a check to drop the `unconfirmed`
-        # peers, such as the previous helper's, once their deadline has passed. A hostile agent could keep them longer
-        # by adding many other peers. So while there are any, we report 0.
+        # The schedule waits longer between checks if there are many peers. A hostile agent could add peers to delay the
+        # check that drops the `unconfirmed` ones, such as the previous helper's, after their deadline. So while any
+        # peer is unconfirmed, we schedule as if there were no peers.
         peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
         self._schedule.on_checked(began, time.monotonic(), has_found=has_found_fault, peer_count=peer_count)
 
