@@ -204,12 +204,14 @@ class Connection:
         self._require_consent()
         was_open = self.is_open
         if not was_open:
-            obstacle = self._prepare_login(may_ask=False)
-            if obstacle is not None:
-                return obstacle
+            failed_login = self._prepare_login(may_ask=False)
+            if failed_login is not None:  # our own recent one, or the jump host's
+                return failed_login
 
         options = [*self._list_options(may_ask=False), "-oLogLevel=ERROR"]
-        if "sessiontype" in self.configuration:  # an ssh that is too old to list this would reject these options
+        knows_session_options = "sessiontype" in self.configuration  # an older ssh would reject them
+        if knows_session_options:
+            # The user's configuration could otherwise make ssh skip the command, drop its input, or not wait for it.
             options += ["-oSessionType=default", "-oStdinNull=no", "-oForkAfterAuthentication=no"]
         command = [*self._make_command(*options), frame_command(words)]
 
@@ -229,15 +231,16 @@ class Connection:
                 return None
             if self._is_jump_host and self.borrow():
                 return None
-            obstacle = self._prepare_login(may_ask=may_ask)
-            if obstacle is not None:
-                return obstacle
+            failed_login = self._prepare_login(may_ask=may_ask)
+            if failed_login is not None:  # our own recent one, or the jump host's
+                return failed_login
             return self._log_in(may_ask=may_ask)
 
     def _log_in(self, *, may_ask: bool) -> Outcome | None:
-        """Start a new master. Return the outcome of a failed login, if there is one."""
-        # A master that stays open for the user's own ssh must be at their ControlPath, which `is_borrowed` selects.
+        """Log in by starting a new master connection. Return None on success, or else the failed login's outcome."""
+        # Setting `is_borrowed` puts the master's socket at the user's ControlPath, where their own ssh can reuse it.
         self.is_borrowed = self._should_stay_open_for_user()
+
         has_terminal = may_ask and self.may_have_terminal
         if has_terminal:
             self.has_asked = True  # remember that this login takes the terminal
@@ -249,7 +252,7 @@ class Connection:
 
         self.failure = None
         if done.status != 0:
-            return self._record_failure("", was_asking_allowed=may_ask)  # ssh's errors are in its log
+            return self._record_failure(errors="", was_asking_allowed=may_ask)  # it reads ssh's errors from the log
         return None
 
     def _should_stay_open_for_user(self) -> bool:
@@ -298,9 +301,9 @@ class Connection:
             raise Unresponsive("its login may lead to or through a host that is being locked out")
 
     def _prepare_login(self, *, may_ask: bool) -> Outcome | None:
-        """Clear the log, and connect to the jump host, if any. Return the obstacle to a new login, if there is one.
+        """Clear the log, and connect to the jump host, if any. Return None if a new login may go ahead.
 
-        An obstacle is the outcome of a failed login: either our own recent one, or the jump host's.
+        Otherwise return the outcome of the failed login that prevents it: our own recent one, or the jump host's.
         """
         last_failure = self.failure
         if last_failure is not None and last_failure.is_repeated(may_ask=may_ask):
@@ -359,21 +362,22 @@ class Connection:
         options = [*self.overrides, *_OPTIONS, f"-oControlPath={self._socket}"]
         if self.is_suspect(self):  # this host may be the one that is being locked out, so it must get no password
             options += _KEYS_ONLY
-        if self.has_suspect_hop:  # such a host on the route could pose as this one
+        if self.has_suspect_hop:  # a host that is being locked out may be on the route, and could pose as this one
             options += _KNOWN_HOSTS_ONLY
 
-        # Before OpenSSH 8.7, either option enables keyboard-interactive logins.
+        # Set both options, because before OpenSSH 8.7, either one enables keyboard-interactive logins.
         prompts = "yes" if self._may_prompt else "no"
         options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
 
-        is_users_jump_host = self.is_borrowed and self._is_jump_host
-        if not is_users_jump_host:  # a master that we share with the user's own ssh keeps their settings
+        is_shared_jump_host = self.is_borrowed and self._is_jump_host  # the user's own ssh uses this master too
+        if not is_shared_jump_host:  # we may override the user's settings for forwarding and ControlPersist
             options += _PRIVATE_OPTIONS
         if not may_ask:
             options.append("-oBatchMode=yes")
 
-        # Add a timeout if the user has none, except with their own proxy command, which may be waiting for a person.
-        if self.configuration.get("connecttimeout") == "none" and not self.is_opaque:
+        lacks_timeout = self.configuration.get("connecttimeout") == "none"
+        # An opaque proxy (the user's own proxy command) gets no timeout, because it may be waiting for a person.
+        if lacks_timeout and not self.is_opaque:
             options.append(f"-oConnectTimeout={self.connect_timeout_s}")
         return options + self._list_proxy_options(may_ask=may_ask)
 

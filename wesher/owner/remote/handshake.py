@@ -110,16 +110,22 @@ class _Initiation:
         self._ephemeral_key = _make_secret()
         ephemeral_public_key = crypto_scalarmult_base(self._ephemeral_key)
 
+        # Each step below mixes a secret or a key into the `chaining_key`, and a field of the message into the
+        # `transcript`. The first field is our ephemeral public key, which is sent unencrypted.
         chaining_key = _hash(_CONSTRUCTION)
         transcript = _hash(_hash(chaining_key + _IDENTIFIER) + responder_key)
-        (chaining_key,) = _derive_keys(chaining_key, ephemeral_public_key, 1)
+        (chaining_key,) = _derive_keys(chaining_key, ephemeral_public_key, count=1)
         transcript = _hash(transcript + ephemeral_public_key)
 
-        chaining_key, key = _derive_keys(chaining_key, crypto_scalarmult(self._ephemeral_key, responder_key), 2)
+        # The second field says who we are: it is the probe's public key, encrypted.
+        ephemeral_shared_secret = crypto_scalarmult(self._ephemeral_key, responder_key)
+        chaining_key, key = _derive_keys(chaining_key, ephemeral_shared_secret, count=2)
         identity = crypto_aead_chacha20poly1305_ietf_encrypt(probe.public_key, transcript, _NONCE, key)
         transcript = _hash(transcript + identity)
 
-        self._chaining_key, key = _derive_keys(chaining_key, crypto_scalarmult(probe.private_key, responder_key), 2)
+        # The third field is the time, against replays. Encrypting it proves that we have the probe's private key.
+        static_shared_secret = crypto_scalarmult(probe.private_key, responder_key)
+        self._chaining_key, key = _derive_keys(chaining_key, static_shared_secret, count=2)
         timestamp = crypto_aead_chacha20poly1305_ietf_encrypt(_make_timestamp(), transcript, _NONCE, key)
         self._transcript = _hash(transcript + timestamp)
 
@@ -136,10 +142,11 @@ class _Initiation:
             return False
 
         try:
-            (chaining_key,) = _derive_keys(self._chaining_key, ephemeral_public_key, 1)
+            (chaining_key,) = _derive_keys(self._chaining_key, ephemeral_public_key, count=1)
             for private_key in (self._ephemeral_key, self._probe.private_key):
-                (chaining_key,) = _derive_keys(chaining_key, crypto_scalarmult(private_key, ephemeral_public_key), 1)
-            _, tau, key = _derive_keys(chaining_key, self._probe.preshared_key, 3)  # tau is the paper's name
+                shared_secret = crypto_scalarmult(private_key, ephemeral_public_key)
+                (chaining_key,) = _derive_keys(chaining_key, shared_secret, count=1)
+            _, tau, key = _derive_keys(chaining_key, self._probe.preshared_key, count=3)  # tau is the paper's name
             transcript = _hash(_hash(self._transcript + ephemeral_public_key) + tau)
             crypto_aead_chacha20poly1305_ietf_decrypt(tag, transcript, _NONCE, key)  # only to verify the tag
         except CryptoError:

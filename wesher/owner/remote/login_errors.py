@@ -159,10 +159,10 @@ def _suggest_allowing_prompts(host: Host) -> str:
 
 
 def _explain_silence(host: Host, tried: str, port: str) -> str:
-    """Return why the name or address that ssh has `tried` is silent, if it belongs to the mesh, or else "".
+    """Return why ssh got no answer from the name or address that it has `tried`, or "" if that isn't in the mesh.
 
-    This goes by what wesher on this computer knows. It writes each node's name and overlay address into the hosts file,
-    and leaves them there while the node is away. ssh then tries that address, and never asks the DNS.
+    If this computer is a node, wesher writes each peer's name and overlay address into the hosts file. The entry stays
+    while the peer is away, so ssh keeps trying the overlay address, and never asks the DNS for another.
     """
     address_in_hosts_file = find_held_address(tried)
     peer = find_local_peer(address_in_hosts_file or tried)

@@ -186,27 +186,25 @@ class Session:
 
         All hosts pause together, because they may share a limit that any attempt prolongs. With `any_will_do`, one
         working login is enough (as for a revocation), so we stop as soon as we have one.
-
-        The pause is long (RATE_LIMIT_S) if a connection was refused, or if no further host connected after the previous
-        pause. Otherwise it is short. We give up if no further host connects after a long pause.
         """
         probes = self._probe(names)
-        was_pause_futile = False
+        was_last_retry_futile = False
         while True:
             any_works = _has_any_connected(probes.values())
             limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
             if not limited or (any_will_do and any_works):
                 return probes
 
-            is_refused = any(REFUSED.search(probes[name].errors) for name in limited)
-            needs_long_pause = is_refused or was_pause_futile
-            pause_s = RATE_LIMIT_S if needs_long_pause else _BUSY_PAUSE_S
+            # A busy sshd only needs a short pause. A refusal or a futile retry suggests a firewall's rate limit.
+            is_any_refused = any(REFUSED.search(probes[name].errors) for name in limited)
+            is_long_pause = is_any_refused or was_last_retry_futile
+            pause_s = RATE_LIMIT_S if is_long_pause else _BUSY_PAUSE_S
             self._wait_out_limit(limited, pause_s)
 
             new_probes = self._probe(limited)
             probes |= new_probes
-            was_pause_futile = not _has_any_connected(new_probes.values())
-            if was_pause_futile and needs_long_pause:
+            was_last_retry_futile = not _has_any_connected(new_probes.values())
+            if was_last_retry_futile and is_long_pause:  # even the long pause has helped no host, so give up
                 return probes
 
     def _wait_out_limit(self, names: Sequence[str], pause_s: float) -> None:

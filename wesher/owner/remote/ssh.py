@@ -203,6 +203,8 @@ class Host:
         timeout_s += self.delay_s  # allow for a slow shell or sudo, as measured by `probe`
         try:
             if self.login.is_local:
+                # sudo's ticket (its cached authentication) only holds on our terminal. A background job keeps that
+                # terminal, whereas `exchange` would otherwise detach the command from it.
                 return exchange(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)
             return self.connection.run(words, data, timeout_s, max_bytes)
         except Unresponsive as error:
