@@ -331,9 +331,10 @@ def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
 
 
 def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, str]:
-    """Return a guest's level and state, from what its node reports, which is None if it doesn't serve the guest.
+    """Return a guest's level and state, from the report of the node that should serve it.
 
-    `link_age_s` is how long that node's interface for guests has been up.
+    `guest` is None if that node doesn't serve it. `link_age_s` is how long the node's interface for guests has been up,
+    or None if the interface is down or the node is too old to say.
     """
     if guest is None:
         return Level.OFFLINE, "in the file, but not served"
@@ -341,11 +342,12 @@ def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, st
         return Level.OFFLINE, "expired"
 
     if guest.last_handshake_s is None:
-        if link_age_s is not None:
+        if link_age_s is not None:  # there has been no handshake since the interface came up
             return Level.OFFLINE, describe_absence(link_age_s)
-        if guest.address:
+        node_reports_handshakes = bool(guest.address)  # an older node reports neither addresses nor handshakes
+        if node_reports_handshakes:
             return Level.OFFLINE, "not connected"
-        return Level.UNKNOWN, "unknown"  # an older node reports neither handshakes nor addresses
+        return Level.UNKNOWN, "unknown"
 
     if guest.last_handshake_s < _SESSION_LIFETIME_S:
         return Level.OK, "connected"

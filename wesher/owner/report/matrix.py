@@ -1,4 +1,12 @@
-"""Who can reach what. Devices share a row or a column only if their rights are identical, so exceptions stand out."""
+"""The report's access matrix, which shows who can reach what.
+
+A column is a source (a node or a guest), and a row is a destination (a node, or a subnet behind one). Each cell holds
+the ports that the source may reach at the destination.
+
+With a row and a column for every device, a large mesh would be unreadable. But most devices have the same rights as
+many others, so we merge rows that are identical, and likewise columns. Fifty web servers then take one row, and if one
+of them has an extra port open, it stands out in a row of its own.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +22,13 @@ from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import ALL_TRAFFIC, Ports, find_closed_ports, subtract_ports
 from wesher.common.config.options import NOBODY
 from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS
-from wesher.owner.commands.members import Verdict
+from wesher.owner.commands.members import Finding, Verdict
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, read_settings_in_force
 from wesher.owner.report.devices import Device, Mesh, group_by
 
 MAX_COLUMNS: Final = 100
 MAX_ROWS: Final = 200
-_MAX_DESTINATIONS: Final = 32  # per node
+_MAX_ROWS_PER_NODE: Final = 32
 
 _Rules = tuple[AccessRule, ...]
 _Cells = tuple[Ports | None, ...]
@@ -120,7 +128,7 @@ class Matrix:
         node_groups: dict[_NodeRows, list[Device]] = {}
         for node, node_settings in settings.items():
             # One row beyond the limit is enough to show that there are too many.
-            rows = tuple(islice(self._list_rows(node, node_settings), _MAX_DESTINATIONS + 1))
+            rows = tuple(islice(self._list_rows(node, node_settings), _MAX_ROWS_PER_NODE + 1))
             node_groups.setdefault(rows, []).append(node)
         return node_groups
 
@@ -132,13 +140,15 @@ class Matrix:
         nodes_by_row: dict[_Row, list[Device]] = {}
         nodes_over_limit: list[Device] = []
         # At first, all nodes share one column, and all guests another.
-        columns = list(group_by(self._mesh.devices, lambda device: device.server is None).values())
+        columns = list(group_by(self._mesh.devices, _is_node).values())
 
-        for rows, nodes in sorted(node_groups.items(), key=self._rank):
+        simplest_first = sorted(node_groups.items(), key=self._rank)
+        for rows, nodes in simplest_first:
             finer_columns = _split(columns, rows)
             has_too_many_columns = len(finer_columns) > MAX_COLUMNS
-            has_too_many_rows = len(rows) > _MAX_DESTINATIONS or len(nodes_by_row) + len(rows) > MAX_ROWS
-            if has_too_many_columns or has_too_many_rows:
+            has_too_many_rows = len(nodes_by_row) + len(rows) > MAX_ROWS
+            has_too_many_rows_per_node = len(rows) > _MAX_ROWS_PER_NODE
+            if has_too_many_columns or has_too_many_rows or has_too_many_rows_per_node:
                 nodes_over_limit += nodes
                 continue
             columns = finer_columns
@@ -213,29 +223,43 @@ class Matrix:
         return self._find_open_ports(rules, name)
 
 
+def _is_node(device: Device) -> bool:
+    return device.server is None  # only a guest has a node that serves it
+
+
 def _get_reach(guest: Device) -> tuple[Network, ...]:
     """Return the networks to which a guest's serving node forwards its packets."""
     return guest.served.reach if guest.served else ()
 
 
 def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
-    """Yield each node whose access rules are known, with its settings.
-
-    A member without a login reports no more than a digest, so its rules are only known in two cases: they match the
-    file, or it is wide open.
-    """
+    """Yield each node whose access rules are known, with its settings."""
     survey = mesh.survey
+
+    # The running nodes that we have logged in to have told us their settings.
     for name in mesh.running:
         yield mesh.nodes[name], read_settings_in_force(survey.facts[name])
 
+    # For a node without a login, we only have a `finding` of how it compares with the mesh file. We can infer its
+    # settings if it follows the file, or if it is wide open (has no access rules).
     for finding in survey.members.findings:
         node = mesh.nodes[finding.member.name.raw]
-        has_reported = not finding.silence
-        differing_settings = set(finding.drift) - {"owner"}  # a difference in owners doesn't affect the rules
-        if has_reported and not differing_settings:
+        if _follows_file(finding):
             yield node, survey.file.select(node.name)
         elif finding.verdict is Verdict.WIDE_OPEN:
             yield node, _assume_wide_open_settings(mesh)
+
+
+def _follows_file(finding: Finding) -> bool:
+    """Return whether a node without a login is known to have the settings that the mesh file gives it.
+
+    Its owners may differ from the file's, because they don't affect the access rules.
+    """
+    is_unreported = finding.silence is not None  # `silence` is the reason why the node has reported no rules
+    if is_unreported:
+        return False
+    differing_settings = set(finding.drift) - {"owner"}
+    return not differing_settings
 
 
 def _assume_wide_open_settings(mesh: Mesh) -> dict[str, str]:
