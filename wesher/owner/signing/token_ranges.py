@@ -39,11 +39,12 @@ def choose_range(
     revoked: Collection[Token],
     used: Collection[Network],
 ) -> Network:
-    """Return the range for a new token, which is `wanted` if the owner has named one.
+    """Return the range for a new token with this `prefix`.
 
-    As far as there is a choice, it avoids the ranges of other prefixes' `revoked` tokens, whose nodes may still have
-    tunnels somewhere, and then the `used` networks. Raises CommandError if the range that is wanted is unusable or
-    conflicts with a `valid` token, or if `net` is full.
+    If the prefix has `valid` tokens already, the new one shares their range. Otherwise it gets the range that the owner
+    has named (`wanted`), or else a free one.
+
+    Raises CommandError if the range is unusable or conflicts with a `valid` token, or if `net` is full.
     """
     shared = _find_shared_range(prefix, valid)
     if shared is not None and wanted is not None and wanted != shared:
@@ -70,18 +71,23 @@ def _find_shared_range(prefix: str, tokens: Collection[Token]) -> Network | None
 def _choose_free_range(
     net: Network, prefix: str, other_tokens: Collection[Token], revoked: Collection[Token], used: Collection[Network]
 ) -> Network:
-    """Return the best range that none of the `other_tokens` overlaps. Raises CommandError if there is none."""
-    former_ranges = []  # those that this prefix has had
-    ranges_to_avoid = []  # those that other prefixes have had
+    """Return a free range, which is one that none of the `other_tokens` overlaps. Raises CommandError if there is none.
+
+    We prefer the range that this prefix had last. Failing that, we try to avoid the ranges of other prefixes' `revoked`
+    tokens, whose nodes may still have tunnels somewhere. Avoiding the `used` networks has the lowest priority.
+    """
+    own_former_ranges = []
+    other_former_ranges = []
     for token in revoked:
         if token.has_prefix(prefix):
-            former_ranges.append(token.addresses)
+            own_former_ranges.append(token.addresses)
         else:
-            ranges_to_avoid.append(token.addresses)
+            other_former_ranges.append(token.addresses)
 
     candidates = list(_list_candidates(net, prefix))
-    if former_ranges:  # the prefix's last range is its first choice
-        candidates.insert(0, former_ranges[-1])
+    if own_former_ranges:
+        latest_own_range = own_former_ranges[-1]
+        candidates.insert(0, latest_own_range)
     free_ranges = [candidate for candidate in candidates if _is_free(net, candidate, other_tokens)]
     if not free_ranges:
         raise CommandError(
@@ -91,9 +97,9 @@ def _choose_free_range(
 
     # A prefix gets its own range back even if it is in use, so that its nodes keep their addresses when they rejoin.
     first_choice = free_ranges[0]
-    if first_choice in former_ranges:
+    if first_choice in own_former_ranges:
         return first_choice
-    return _choose_least_used(free_ranges, ranges_to_avoid, used)
+    return _choose_least_used(free_ranges, retired=other_former_ranges, used=used)
 
 
 def _choose_least_used(ranges: Collection[Network], retired: Collection[Network], used: Collection[Network]) -> Network:
