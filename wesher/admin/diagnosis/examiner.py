@@ -125,21 +125,26 @@ class TunnelExaminer:
         return name in self._proofs and self._proofs[name].works
 
     def _explain_faults(
-        self, faults: Sequence[StatusFault], *, has_broken_tunnels: bool
+        self, findings: Sequence[StatusFault], *, has_broken_tunnels: bool
     ) -> dict[str, tuple[Name, ...]]:
-        """Look for the causes of `faults` by examining the tunnels to the first few nodes that they name. Return a line
-        for each fault, mapped to the peers that it is about. Leave out the agent's own inferences if the tests have
-        explained or disproved them."""
-        names = _list_nodes_to_examine(faults)
+        """Return a line of output for each finding, mapped to the peers that it is about.
+
+        The tunnels to the first few nodes that the findings name are examined, so that their lines can give a cause. A
+        finding gets no line if the agent has only guessed it from missed pings, and our tests explain or disprove it.
+        """
+        names = _list_nodes_to_examine(findings)
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
             results = pool.map(self._examine_tunnel_or_skip, names)
-            steps_by_name: dict[Name | None, Mapping[str, Step]] = dict(zip(names, results, strict=True))
+            steps_by_name = dict(zip(names, results, strict=True))
 
         peers_by_line = {}
-        for finding in faults:
-            steps = steps_by_name.get(finding.examined, {})
-            diagnosis = finding.fault
-            if not _is_superseded_by_tests(diagnosis.fault, steps, has_broken_tunnels=has_broken_tunnels):
+        for finding in findings:
+            steps: Mapping[str, Step] = {}
+            if finding.examined in steps_by_name:
+                steps = steps_by_name[finding.examined]
+
+            kind = finding.fault.fault
+            if not _is_superseded_by_tests(kind, steps, has_broken_tunnels=has_broken_tunnels):
                 line = finding.explain(find_cause(steps))
                 peers_by_line[line] = finding.peers
         return peers_by_line
@@ -181,40 +186,50 @@ class TunnelExaminer:
         docstring of carriers.py lists the cases.
         """
         ports = self._read_ports()
-        udp_counterparts: dict[Name, Name] = {}  # for a TCP peer, a comparable peer that this node reaches over UDP
-        without_counterpart = []
-        tcp_peers_by_name = {peer.name: peer for peer in tcp_peers}
-        for name, peer in tcp_peers_by_name.items():
-            counterpart = find_udp_peer(self._status, peer)
-            if counterpart is None:
-                without_counterpart.append(name)
-            else:
-                udp_counterparts[name] = counterpart
+        # Pair each TCP peer, if possible, with another peer that this node does reach over UDP.
+        udp_peer_by_tcp_peer, unmatched_peers = self._match_with_udp_peers(tcp_peers)
 
-        if not self._status.node.hidden:
-            # This node is public. If UDP works with a comparable peer, this node's ports are open. For a TCP peer
-            # without such a counterpart, they may be closed.
-            names = abbreviate_list(without_counterpart)
+        is_public = not self._status.node.hidden
+        if is_public:
+            # A tunnel that does run over UDP shows that this node's ports are open. Without one, they may be closed.
+            names = abbreviate_list(unmatched_peers)
             if not names:
                 return None
             return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports())
 
-        if udp_counterparts:
-            # This node is behind NAT, and its UDP does reach other peers, so these TCP peers have closed their ports.
-            closed_peers = list(udp_counterparts)
+        # This node is behind NAT. If its UDP reaches other peers, the TCP peers must have closed their ports.
+        if udp_peer_by_tcp_peer:
+            closed_peers = list(udp_peer_by_tcp_peer)
             return Fault.NEEDLESSLY_OVER_TCP(
                 names=abbreviate_list(closed_peers),
-                other=udp_counterparts[closed_peers[0]],
+                other=udp_peer_by_tcp_peer[closed_peers[0]],
                 port=ports.gossip,
                 wireguard_port=ports.wireguard,
             )
 
         if not tcp_peers:
             return None
+        # If another node behind NAT reaches one of the TCP peers over UDP, it is this node's network that blocks UDP.
         if any(self._find_witness(peer.name) for peer in tcp_peers[:MAX_EXAMINED_PEERS]):
-            return None  # another node behind NAT reaches one of them over UDP, so it is this network that blocks UDP
-        names = abbreviate_list(without_counterpart)
+            return None
+
+        # Nothing shows which side is to blame.
+        names = abbreviate_list(unmatched_peers)
         return Fault.OVER_TCP(names=names, port=ports.gossip, wireguard_port=ports.wireguard)
+
+    def _match_with_udp_peers(self, tcp_peers: Sequence[ListedPeer]) -> tuple[dict[Name, Name], list[Name]]:
+        """For each of the `tcp_peers`, look for another peer whose tunnel shows that this node's UDP gets that far.
+        Return the matches by TCP peer, and the TCP peers without a match."""
+        udp_peer_by_tcp_peer = {}
+        unmatched_peers = []
+        tcp_peers_by_name = {peer.name: peer for peer in tcp_peers}
+        for name, peer in tcp_peers_by_name.items():
+            udp_peer = find_udp_peer(self._status, peer)
+            if udp_peer is None:
+                unmatched_peers.append(name)
+            else:
+                udp_peer_by_tcp_peer[name] = udp_peer
+        return udp_peer_by_tcp_peer, unmatched_peers
 
     def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)

@@ -369,7 +369,7 @@ class EndpointProbe:
                 raise
 
         # The full size doesn't get through, so try the largest that still might, and the common ones below it.
-        kernel_mtu = _read_path_mtu(udp, endpoint)
+        kernel_mtu = _read_path_mtu(udp, endpoint)  # read again, because a router's reply to the ping may lower it
         just_below_full_size = needed_bytes - 1
         upper_bound = min(kernel_mtu, just_below_full_size)
         smaller_sizes = [size for size in _COMMON_PACKET_SIZES if size < upper_bound]
@@ -377,8 +377,9 @@ class EndpointProbe:
         if answered_sizes:
             return max(answered_sizes)
 
-        # No size was answered. The kernel's path MTU is then the best guess, but only if it was what set `upper_bound`.
-        if kernel_mtu < just_below_full_size:
+        # No size was answered, so fall back on the kernel's figure, provided that it shows a narrow path.
+        is_narrow_path_known = kernel_mtu < just_below_full_size
+        if is_narrow_path_known:
             return kernel_mtu
         return None
 

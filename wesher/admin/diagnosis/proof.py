@@ -47,6 +47,9 @@ _INITIATION_BYTES: Final = 148
 _MIN_LOST_BYTES: Final = 2 * _INITIATION_BYTES
 """How much must be lost before packets count as not arriving. Every network drops a packet now and then."""
 
+_FIRST_ROUND_FOR_REFUSALS: Final = 3
+"""A peer takes a moment to accept a new node, so its refusal of the tunnel is disregarded in earlier rounds."""
+
 
 class Proof(NamedTuple):
     """The result of testing one tunnel. None means unknown.
@@ -199,21 +202,22 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         far_reports.append(far.tunnel)
         proof = _infer_proof(near_reports, far_reports)
 
-        if answer_ms is not None and proof.comes_back:  # an answer has come, and the counters confirm it
+        if answer_ms is not None and proof.comes_back:  # our counters confirm that the peer sent the answer
             return Proof(answer_ms)
-        has_peer_failed = near.state == "failed"
+
+        has_peer_failed = near.state == "failed"  # an end's `state` is how it sees the other end
         round_number = len(far_reports)
-        # Disregard a refusal in the first two rounds, because the peer takes a moment to accept a new node.
-        is_refused = proof.refusal is not None and round_number >= 3
+        is_refused = proof.refusal is not None and round_number >= _FIRST_ROUND_FOR_REFUSALS
         if has_peer_failed or is_refused or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 
         if time.monotonic() >= deadline:
-            # A Go node reports no counters, so the packets that come back are our only evidence. They may be late
-            # answers to traffic from before the test, so start over and see whether more arrive.
-            needs_repetition = far.tunnel is None and proof.comes_back and not is_repeated
+            lacks_far_counters = far.tunnel is None  # a Go node never reports any
+            needs_repetition = lacks_far_counters and proof.comes_back and not is_repeated
             if not needs_repetition:
                 return _conclude_at_deadline(proof)
+            # Our only evidence is that packets have come from the peer. Those may be late answers to traffic from
+            # before the test, so start over and see whether more arrive.
             near_reports = [near.tunnel]  # the new baseline
             deadline += MAX_SILENCE_S
             is_repeated = True

@@ -48,8 +48,8 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
 def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
     """Return the fault of an unapproved node, with the command that the owner must run to approve it.
 
-    If the helper reports the node's name and keys, the fault has that command in two forms: `command` spells out the
-    keys, and the shorter `approval` has a fingerprint instead.
+    If the helper reports the node's name and keys, the fault offers two forms of that command: a short one with a
+    fingerprint, and a long one that spells out the keys.
     """
     settings = daemon.settings
     node = status.node
@@ -61,12 +61,20 @@ def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
         return _explain_unconfirmed_approval(node, net, daemon.interface)
 
     address_argument = _choose_address_argument(settings, net, name, node.overlay_addr)
-    signed_address = ip_address(address_argument) if address_argument else derive(net, name.encode(), 0)
+    signed_address = _compute_signed_address(net, name, address_argument)
     fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
-    return Fault.NOT_SIGNED_YET(
-        approval=_make_approve_command(Name(name), fingerprint, address_argument).removeprefix("wesher-owner "),
-        command=_make_approve_command(Name(name), _join_keys(key, gossip_key), address_argument),
-    )
+
+    short_command = _make_approve_command(Name(name), fingerprint, address_argument)
+    long_command = _make_approve_command(Name(name), _join_keys(key, gossip_key), address_argument)
+    short_arguments = short_command.removeprefix("wesher-owner ")  # the fault's text already names the program
+    return Fault.NOT_SIGNED_YET(approval=short_arguments, command=long_command)
+
+
+def _compute_signed_address(net: Network, name: str, address_argument: str) -> Address:
+    """Return the address that an approve command signs: its argument, or else the first one derived from `name`."""
+    if address_argument:
+        return ip_address(address_argument)
+    return derive(net, name.encode(), attempt=0)
 
 
 def _choose_address_argument(settings: ConfiguredSettings, net: Network, name: str, reported: Address) -> str:
@@ -106,7 +114,7 @@ def _join_keys(public_key: str, gossip_key: str) -> str:
 
 def _describe_given_address(net: Network, name: Name, address: Address) -> str:
     """Return the address as an argument for `wesher-owner approve`, or "" if it is the name's first choice."""
-    return "" if address == derive(net, name.raw.encode(), 0) else str(address)
+    return "" if address == derive(net, name.raw.encode(), attempt=0) else str(address)
 
 
 def _make_approve_command(name: Name, keys: str, address: str) -> str:

@@ -250,20 +250,24 @@ def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
 
 def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocols: list[str]) -> Step:
     """Return the step for the gossip port of `target`, given that `asking` can't reach it over these `protocols`."""
-    local = facts.local
+    local = facts.local  # the results of this host's own tests, which only exist if it is the near end
     if facts.is_hidden(target):
         if local is None or not local.proof.works:
             return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
-        is_target_seen_as_failed = asking.state == "failed"
+
+        # The tunnel works, so the cause lies on the target itself.
+        is_target_seen_as_failed = asking.state == "failed"  # an end's `state` is how it sees the other end
         if is_target_seen_as_failed:
-            # A node behind NAT sends first, so a closed port wouldn't make it look failed. Its agent must be down.
+            # A node behind NAT starts the gossip itself, so it would look alive even with a closed port. If it looks
+            # failed, its agent must be down.
             return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
         if target is facts.far and local.proof.is_mute:
-            # WireGuard gets through, but none of our tests was answered, so the target drops more than this port.
+            # None of our tests through the tunnel was answered, so the target drops more than just this port.
             return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))
 
-    is_this_node = local is not None and target is facts.near
-    kind = Fault.CLOSED_HERE if is_this_node else Fault.CLOSED_THERE
+    is_near_this_node = local is not None
+    is_target_this_node = is_near_this_node and target is facts.near
+    kind = Fault.CLOSED_HERE if is_target_this_node else Fault.CLOSED_THERE
     fault = kind(
         asking=asking.name,
         ports=" and ".join(protocols),
@@ -321,23 +325,31 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
 
 
 def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
-    """Return the step for a tunnel through which the far end has not answered, with the first cause that applies."""
+    """Return the step for a tunnel through which no test packet was answered, with the first cause that applies.
+
+    The tunnel itself may still be fine: WireGuard's byte counters tell whether packets get through.
+    """
     far = facts.far
     proof = local.proof
-    if facts.relay == far.name:
+    do_packets_get_through = proof.works
+
+    is_its_own_relay = facts.relay == far.name
+    if is_its_own_relay:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
     # The witness is another node whose packets do reach the far end. If ours don't seem to, our network is to blame.
     if facts.witness and not proof.arrives:
         return broken(_blame_own_network(facts))
-    if not proof.works:
+    if not do_packets_get_through:
         nat_step = _blame_relay_or_nat(facts, proof)
         if nat_step is not None:
             return nat_step
+
     if facts.far_state == "failed":
         return unknown(f"no response through the tunnel because {far.name} has failed")
-    if proof.works:  # no test was answered, but WireGuard's byte counters show that packets get through
+    if do_packets_get_through:
         return _blame_far_firewall(facts, local)
 
+    # The tunnel is broken, and neither NAT nor a failed node explains that.
     if local.outer is not None and local.outer.is_wireguard_port_closed:
         return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=facts.wireguard_port))
     fault = classify_broken_tunnel(proof)

@@ -62,21 +62,21 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
 
     member = members_by_name.get(host)
     subnet_steps = {}
-    if member is None:
+    if member is None:  # `host` is not a node's name, but its address may be a node's, lie in a subnet, or both
         address = resolve(host)
         if address is not None:
             endpoint = Endpoint(ip_address(address), port)
             member = _find_member(members, endpoint)
             subnet_steps = examine_subnet_host(examiner, status, members, endpoint)
 
-    far = Name(target) if member is None else member.name
+    name = Name(target) if member is None else member.name
     is_in_known_subnet = bool(subnet_steps)
-    # An address in a subnet is examined as such, even if it belongs to a member, unless that member is this node.
-    if is_in_known_subnet and far != examiner.own_name:
-        return far, subnet_steps
+    is_this_node = name == examiner.own_name
+    if is_in_known_subnet and not is_this_node:  # the subnet takes precedence, even if the address is another node's
+        return name, subnet_steps
     if member is None:
-        return far, _examine_non_member(examiner, far)
-    return far, _examine_member(examiner, member, Contact(host, port), daemon.interface)
+        return name, _examine_non_member(examiner, name)
+    return name, _examine_member(examiner, member, Contact(host, port), daemon.interface)
 
 
 def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]:
@@ -90,10 +90,7 @@ def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]
 
 def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
     """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
-    # Recognise a node that has joined with a token and then failed. A node whose token has expired is listed as failed
-    # too, but is no longer `approved`.
-    is_failed_token_node = member.token is not None and member.approved and member.state == "failed"
-    if is_failed_token_node and examiner.find_peer(member.name) is None:  # it has dropped out of this node's peers
+    if _is_vanished_token_node(examiner, member):
         return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}
 
     steps = examine_pair(examiner, examiner.own_name, member.name)
@@ -106,6 +103,16 @@ def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Cont
         service = Endpoint(member.overlay_addr, target.port)
         steps["connection"] = _examine_service(examiner, member.name, service, interface)
     return steps
+
+
+def _is_vanished_token_node(examiner: TunnelExaminer, member: ListedMember) -> bool:
+    """Return whether `member` joined with a token, has since failed, and has dropped out of this node's peers."""
+    has_joined_with_token = member.token is not None
+    if not has_joined_with_token or member.state != "failed":
+        return False
+    if not member.approved:  # a node whose token has expired is listed as failed too, although it may still be running
+        return False
+    return examiner.find_peer(member.name) is None
 
 
 def _examine_service(examiner: TunnelExaminer, member: Name, service: Endpoint, interface: str) -> Step:

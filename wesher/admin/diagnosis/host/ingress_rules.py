@@ -78,21 +78,21 @@ def _list_guest_flows(settings: ConfiguredSettings) -> list[Flow]:
     guests = parse_guests(settings.get_text("guests"))
     if not guests:
         return []
-    plan = read_plan()
-    if not plan:
+    forwarding = read_plan()  # what `wesher gateway` was last asked to forward
+    if not forwarding:
         return []
 
     interface = settings.get_text("interface")
     rules = parse_rules(settings.get_text("allow"))
     accepted_nets = [route.network for route in parse_accepted_routes(settings.get_text("accept-routes"))]
     subnets: list[Network] = []
-    for overlay in plan.overlays:
+    for overlay in forwarding.overlays:
         if overlay.interface == interface:
             subnets += overlay.subnets
 
     flows = []
     for subnet, exits in read_exits(subnets, [interface, GUESTS_INTERFACE]).items():
-        if not exits:
+        if not exits:  # no interface leads to the subnet
             continue
         subnet_rules = restrict_to_subnet(rules, subnet)
         if not subnet_rules:
@@ -137,7 +137,7 @@ def read_ingress(
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return ingress
 
-    # Describe the packets to try against the rules: new connections from any node to any port, and our replies.
+    # The sample packets to try against the rules: new connections from any node to any port, and this host's replies.
     tunnel = frozenset([interface])
     tcp = Packet(
         arrives_by=tunnel,
@@ -153,20 +153,23 @@ def read_ingress(
 
     prerouting_chains = []
     try:
-        bases = read_base_chains(net.version, ["input", "output"])
-        dropping_chains = [base for base in bases if base.hook == "input" and _find_dropped(base, tcp)]
-        if dropping_chains or guest_ports:
+        chains = read_base_chains(net.version, ["input", "output"])
+        tcp_dropping_chains = [chain for chain in chains if chain.hook == "input" and _find_dropped(chain, tcp)]
+        needs_port_details = bool(tcp_dropping_chains or guest_ports)
+        if needs_port_details:
             prerouting_chains = read_base_chains(net.version, ["prerouting"])
     except (OSError, ListingError):
         return replace(ingress, is_readable=False)
 
-    # Leave out the ports that are redirected, as to a container, because those never pass the input chains.
+    # Leave out the ports that a prerouting chain redirects, as to a container: those never pass the input chains.
     input_tcp = _exclude_translated(tcp, prerouting_chains)
     input_udp = _exclude_translated(udp, prerouting_chains)
-    wesher_ports = [*own_ports, read_port(read_text(GUESTS_FILE))]
-    firewalls = tuple(describe_firewall(base, input_tcp, input_udp) for base in dropping_chains)
-    against_guests = tuple(_find_against_guests(bases, input_tcp, guest_ports))
-    drops_replies = any(base.hook == "output" and _find_dropped(base, reply) for base in bases)
+
+    guest_link_port = read_port(read_text(GUESTS_FILE))
+    wesher_ports = [*own_ports, guest_link_port]
+    firewalls = tuple(describe_firewall(chain, input_tcp, input_udp) for chain in tcp_dropping_chains)
+    against_guests = tuple(_find_against_guests(chains, input_tcp, guest_ports))
+    drops_replies = any(chain.hook == "output" and _find_dropped(chain, reply) for chain in chains)
 
     return replace(
         ingress,
