@@ -120,17 +120,19 @@ def enforce(before: str, after: str) -> Sequence[str]:
     disconnect(stale_keys)
 
     # Stop the link if its key, address or port changes, or if there is no old file to tell. It is started again below.
-    if is_up() and (not before or read_link(before) != link):
-        save_file(before or after)  # wg-quick can't stop a link without a file
+    has_old_file = bool(before)
+    if is_up() and (not has_old_file or read_link(before) != link):
+        # wg-quick can't stop a link without a file. If there is no old one, the new one has to do.
+        save_file(before if has_old_file else after)
         _stop_link()
 
     save_file(after)
     warnings = _apply_forwarding()  # the link must never come up without its firewall rules
     if not is_up():
         _start_or_sync_link()
-        # Some routes can only be added now that the link is up. They cut the guests off if the firewall rules are ever
-        # deleted (gateway/interlock.py).
-        warnings = _apply_forwarding()
+        # Apply the forwarding again, because some routes can only be added while the link is up. Those routes cut the
+        # guests off if the firewall rules are ever deleted (gateway/interlock.py).
+        warnings = _apply_forwarding()  # these supersede the first call's warnings
     _start_gateway_services()
 
     _add_missing_peers(wanted_peers)
