@@ -33,10 +33,12 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     Raises UserError if something is in the way. If a service fails to start, this restores the previous version and
     raises UserError too. If `is_packaged`, a failed start is only a warning: the package manager has already deleted
     the previous version, and an error would leave the package half-configured.
+
+    With `take_over`, this release replaces an installed Go wesher, the predecessor of this program.
     """
     with layout.lock(), umask(0o022):
-        # `go_files` are those of an installed Go wesher, if there is one. With `take_over`, this release replaces it.
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
+        has_go_wesher = bool(go_files)
         _check_location(release, is_packaged=is_packaged)
         outdated = _choose_services_to_restart(release, is_packaged=is_packaged)
 
@@ -49,16 +51,17 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         if can_run_services():
             _restart_services(outdated, release, say, can_roll_back=not is_packaged)
             _renew_one_shot_services()
-            if not go_files:
+            if not has_go_wesher:
                 _provide_wireguard(start=True)
             elif take_over:
-                _provide_wireguard(start=False)  # wireguard-go can't start while the Go wesher has the interface
+                # The Go wesher keeps the interface until the take-over below, so wireguard-go can't start yet.
+                _provide_wireguard(start=False)
 
         if not is_packaged:
             layout.remove_old_releases()
         if take_over:
-            run_take_over(release)
-        elif go_files:
+            run_take_over(release)  # stop the Go wesher and, if it was running, start this one
+        elif has_go_wesher:
             warn(f"a Go wesher is installed ({' '.join(go_files)}); to replace it, run: {layout.CURRENT}/take-over.sh")
     say(f"wesher {os.path.basename(release)} is installed.")
 

@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.release import ROOT
@@ -31,6 +31,19 @@ RELEASE_NAME: Final = r"[0-9]+\.[0-9]+\.[0-9a-z]+-[0-9]+"
 _RECORD: Final = f"{ROOT}/installed"
 _PACKAGE_MARKER: Final = f"{ROOT}/package"
 _LOCK: Final = "/run/wesher-install.lock"
+
+
+class _PathChanges(NamedTuple):
+    """What a switch to another release changes, besides writing that release's files.
+
+    new_directories   the directories to create, parents first
+    obsolete_paths    what earlier installations have created, and this one doesn't need
+    record_text       the new content of _RECORD, which lists every path that the installer has created
+    """
+
+    new_directories: list[str]
+    obsolete_paths: set[str]
+    record_text: str
 
 
 def get_package_format() -> str:
@@ -62,29 +75,39 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
         yield lambda: None  # the package manager has done it all
         return
 
-    copies = _list_copies(release)
+    copies = _list_copies(release)  # each file to copy, and its source
     links = {**COMMANDS, CURRENT: os.path.basename(release)}  # each symbolic link, and its target
-    files = {*copies, *links}
-    directories = _list_parents(files) - files  # a link may be a parent too, but is not a directory to create
-
-    recorded = set(read_text(_RECORD).splitlines())  # the paths that earlier installations have created
-    obsolete = recorded - files - directories
-    new_directories = sorted(path for path in directories if not os.path.exists(path))
-    new_record = "".join(f"{path}\n" for path in sorted({*recorded, *files, *new_directories}))
+    files = [*copies, *links]
+    changes = _compute_path_changes(set(files))
 
     with ExitStack() as stack:
-        stack.callback(_remove, new_directories)  # on exit, remove those that have stayed empty
-        for directory in new_directories:
+        stack.callback(_remove, changes.new_directories)  # on exit, remove those that have stayed empty
+        for directory in changes.new_directories:
             os.mkdir(directory)
 
         # Preparing a file yields the function that renames it into place.
-        renames = [stack.enter_context(prepare_file(_RECORD, new_record))]
+        renames = [stack.enter_context(prepare_file(_RECORD, changes.record_text))]
         for path, source in copies.items():
             renames.append(stack.enter_context(prepare_file(path, read_text(source))))
         for path, target in links.items():
             renames.append(stack.enter_context(_prepare_link(path, target)))
 
-        yield lambda: _switch(renames, [*copies, *links], obsolete)
+        yield lambda: _switch(renames, files, changes.obsolete_paths)
+
+
+def _compute_path_changes(files: set[str]) -> _PathChanges:
+    """Compare the `files` and links that a release needs with what is on this host."""
+    directories = _list_parents(files) - files  # a link may be a parent too, but is not a directory to create
+    needed_paths = files | directories
+    recorded_paths = set(read_text(_RECORD).splitlines())  # those that earlier installations have created
+
+    new_directories = sorted(path for path in directories if not os.path.exists(path))
+    created_paths = sorted({*recorded_paths, *files, *new_directories})
+    return _PathChanges(
+        new_directories=new_directories,
+        obsolete_paths=recorded_paths - needed_paths,
+        record_text="".join(f"{path}\n" for path in created_paths),
+    )
 
 
 def _switch(renames: Iterable[Callable[[], None]], files: Iterable[str], obsolete: Iterable[str]) -> None:

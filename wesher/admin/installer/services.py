@@ -62,15 +62,18 @@ def find_outdated(release: str) -> dict[str, str]:
 def _find_pythons() -> dict[str, _Python]:
     """Map each service that is running a release's Python to that Python."""
     root = re.escape(os.path.realpath(ROOT))
-    python_path = re.compile(rf"({root}/[^/]+)/bin/python( \(deleted\))?")
+    release = rf"{root}/[^/]+"  # any directory directly under ROOT
+    deleted_mark = re.escape(" (deleted)")  # /proc appends this if the file has been deleted or replaced
+    python_path = re.compile(f"(?P<release>{release})/bin/python({deleted_mark})?")
 
     pythons = {}
     for unit in _list_active("wesher*.service"):
         pid = _show(unit, "MainPID")
+        has_process = pid != "0"
         program = _find_running_program(pid)
         if match := python_path.fullmatch(program):
-            pythons[unit] = _Python(release=match[1], program=program)
-        elif not program and pid != "0" and _AGENT.fullmatch(unit):
+            pythons[unit] = _Python(release=match["release"], program=program)
+        elif _AGENT.fullmatch(unit) and has_process and not program:
             # The agent is running, but /proc shows no program for it. A hostile agent can cause that by exiting only
             # its main thread. List it anyway, under the current release. Its empty `program` makes `find_outdated`
             # report it, so that it gets restarted.
