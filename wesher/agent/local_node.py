@@ -294,7 +294,12 @@ class LocalNode:
         """Return this node's own entry in the state file."""
         me = self._node.me
         identity = self._node.identity
-        advertises_host_address = identity.local_ip is None  # neither hidden nor translated by a NAT
+
+        # This node advertises one of three addresses: the host's own, one that a NAT translates to the host's own, or,
+        # if it is hidden, its overlay address. `local_ip` is only set in the last two cases.
+        advertises_host_address = identity.local_ip is None
+        advertises_nat_address = not advertises_host_address and not identity.is_hidden
+
         if self._address_before_option is not None:
             # An option sets the address. Keep the one from before that, so that removing the option undoes its effect.
             gossip_addr = self._address_before_option
@@ -303,14 +308,13 @@ class LocalNode:
         else:
             gossip_addr = ""  # no address of this host is known to work
 
-        is_translated = identity.local_ip is not None and not identity.is_hidden
         return SavedLocalNode(
             node_name=me.name,
             incarnation=me.incarnation,
             attempt=self.session.claim.attempt,
             claim_time=self.session.claim.claim_time,
             gossip_addr=gossip_addr,
-            translated_addr=str(identity.endpoint.ip) if is_translated else "",
+            translated_addr=str(identity.endpoint.ip) if advertises_nat_address else "",
             is_hidden=identity.is_hidden,
             host_name=self.host_name,
         )
