@@ -236,7 +236,7 @@ SETS: Final = {
             "Silence.__init__: Verdict.SILENT -> *": "each deadline brings its own verdict",
             "Silence.is_handshake_stuck: * < inf and * -> self._observed_at >= *": "no reading is infinitely late",
             "Silence.is_handshake_stuck: self._repeat_at < inf -> * <= inf": "no reading is infinitely late",
-            "Silence.observe: received_bytes and * -> received_bytes": "that deadline only counts before a handshake",
+            "Silence.observe: rx_delta and * -> rx_delta": "that deadline only counts before a handshake",
             "Demand.__init__: 0 -> *": "the first reading only sets the counters",
         },
     ),

@@ -86,7 +86,9 @@ class Measurement:
         return 0 < self.largest_echo < self.mtu
 
     def begin_round(self) -> list[int]:
-        """Start a round, and return the packet sizes to send in it, largest first, or none if the test is over."""
+        """Start a round, and return the packet sizes to send in it, largest first, or none if the test is over.
+
+        The peer echoes the packets that reach it. `largest_echo` is the largest size so far, or 0 before any echo."""
         max_rounds = MAX_ROUNDS if self.largest_echo else MAX_UNANSWERED_ROUNDS
         if self.width is not None or self._rounds >= max_rounds:
             return []
@@ -98,15 +100,15 @@ class Measurement:
                 return [self.mtu, SMALL_BYTES]
             return [self.mtu, int(self.last_width), SMALL_BYTES]  # the path is probably as narrow as last time
 
-        # Search for the largest size that passes. It lies between the largest echo and the MTU, so try 1, 2, 4, ...
-        # steps above that echo. Each round thereby finds one more binary digit of the size. The echo's own size is sent
-        # again to confirm it.
+        # The largest size that passes lies between the largest echo and the MTU. Try the sizes that are 1, 2, 4, ...
+        # steps above that echo, so that each round finds one more binary digit of the result.
         sizes = [self.mtu]
-        for shift in reversed(range(self.mtu.bit_length())):
-            size = self.largest_echo + (STEP_BYTES << shift)
+        doublings_to_exceed_mtu = self.mtu.bit_length()
+        for doublings in reversed(range(doublings_to_exceed_mtu)):
+            size = self.largest_echo + (STEP_BYTES << doublings)
             if size < self.mtu:
                 sizes.append(size)
-        sizes.append(self.largest_echo)
+        sizes.append(self.largest_echo)  # once more, to confirm it
         return sizes
 
     def on_echo(self, size: int, peer_mtu: int) -> None:
@@ -185,18 +187,20 @@ class Watch:
         self.is_urgent = False
         return Measurement(mtu, self.width)
 
-    def finish(self, width: float | None, endpoint: Address | None, now: float) -> bool:
-        """Record a test's result, and return whether there is one that applies to the tunnel's current `endpoint`.
+    def finish(self, width: float | None, current_endpoint: Address | None, now: float) -> bool:
+        """Record the end of a test. Return True if it had a result, and the tunnel is still on the tested path.
 
         `width` is the size of the largest packet that passes, WIDE if the MTU does, or None if the test had no result.
-        `settled` is the width to report. It follows a wide result at once, and a narrow one only after SETTLED_S.
         """
-        if endpoint != self.endpoint:  # the tunnel has moved during the test
+        has_moved_during_test = current_endpoint != self.endpoint
+        if has_moved_during_test:
             self.endpoint = None  # makes the next test due at once
             return False
 
         self._has_result = width is not None
         self.width = width or WIDE  # without a result, the path counts as wide
+
+        # Update the width to report (`settled`): at once for a wide path, and after SETTLED_S for a narrow one.
         if self.width == WIDE:
             self._narrow_since = inf
             self.settled = WIDE

@@ -232,19 +232,19 @@ class Paths:
         if self._former_overlay:  # forget the removed peers' addresses that WireGuard no longer sends to
             self._former_overlay &= {status.endpoint for status in status_by_key.values()}
 
-        unskippable_keys = self._timed | self._unsettled
+        timed_or_unsettled = self._timed | self._unsettled  # these tunnels may change even if their status doesn't
         self._timed = set()  # refilled below
         has_work = False
         keys_to_test = []
         for key, tunnel in self._tunnels.items():
-            # This loop is hot. Skip a tunnel that was idle (see below) if its status is still the very same object.
+            # This loop is hot. Skip a tunnel if its status is the very object that has left it idle before.
             status = status_by_key.get(key)
-            if status is not None and status is tunnel.idle_status and key not in unskippable_keys:
+            if status is not None and status is tunnel.idle_status and key not in timed_or_unsettled:
                 continue
 
             was_in_doubt = tunnel.is_in_doubt
-            former_state = tunnel.endpoint, tunnel.port, tunnel.silence.verdict, was_in_doubt
-            if status is None:  # the helper has refused the peer
+            state_before = tunnel.endpoint, tunnel.port, tunnel.silence.verdict, was_in_doubt
+            if status is None:  # the helper has refused the peer, so cancel the tunnel's deadlines
                 tunnel.silence.stop()
                 tunnel.leaves_at = tunnel.narrow.leaves_at = inf
             else:
@@ -252,11 +252,14 @@ class Paths:
                 needs_test = tunnel.observe(status, self._former_overlay, now)
                 if needs_test:
                     keys_to_test.append(key)
-                # A change of `is_in_doubt` counts as work, because it decides whether the peer can serve as a relay.
+
+                # `choose` has work if the peer has moved the tunnel, or it is due for another path or session. A change
+                # of `is_in_doubt` counts too, because that decides whether the peer can serve as a relay.
                 has_work = has_work or has_moved or tunnel.is_in_doubt != was_in_doubt or tunnel.is_due(now)
 
             # Record what the next `choose` and the next reading must do with this tunnel.
-            if former_state != (tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt):
+            state_after = tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt
+            if state_before != state_after:
                 self._unsettled.add(key)
             if tunnel.has_timer:
                 self._timed.add(key)
@@ -399,8 +402,8 @@ class Paths:
     ) -> set[Path]:
         """Work out which of the peers with `relay_keys` can relay now, add them to `_relays`, and return their paths.
 
-        A peer can relay if its own tunnel ends up on a direct path. Because that affects the result, this also moves
-        the tunnels in `keys_to_update` off narrow paths (those that drop full-sized packets).
+        First update these peers' own tunnels. Then move the tunnels in `keys_to_update` off narrow paths (those that
+        drop full-sized packets). A peer can relay if its own tunnel is on a direct path after both steps.
         """
         # A relay's own tunnel must not use a relay, so offer it none. For now, count each of these relays as usable.
         without_relays = Surroundings(Relays(), self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)

@@ -130,14 +130,15 @@ class Tunnel:
             return False  # that address drops full-sized packets
 
         # A malicious member could name an address of its own as the peer's, forward gossip from there, and drop the
-        # tunnel's packets. So if the tunnel to a certified peer works (`is_proven`) without a relay or TCP, stay on
-        # that path, unless `working` is a local address of the peer.
+        # tunnel's packets. So a tunnel that works over plain UDP to a certified peer (`is_proven`) stays on its path,
+        # unless `working` is a local address of the peer.
         is_local_address = working != self.reach.advertised and is_private(working)
-        if self.is_proven and not self.path.relay_port and not self.path.is_tcp and not is_local_address:
+        is_proven_over_plain_udp = self.is_proven and not self.path.relay_port and not self.path.is_tcp
+        if is_proven_over_plain_udp and not is_local_address:
             return False
 
         addresses = self.reach.addresses  # the best first
-        is_udp_to_known_address = self.path.is_direct and self.path.first_hop in addresses
+        is_udp_to_known_address = self.path.is_direct and self.path.first_hop in addresses  # TCP goes via loopback
         if not is_udp_to_known_address:
             return True  # the working address beats every other kind of path
         return addresses.index(working) < addresses.index(self.path.endpoint)
@@ -292,8 +293,8 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
     paths or reset the session if the tunnel is silent, has failed a test, has a better path, or has lost its path.
 
     `reach` is what gossip knows now, and `delay_s` how long this end waits for the peer to act first, so that their
-    handshakes don't cross. Gossip has *news* if the peer has become live, or if the address at which it answers has
-    appeared, changed or gone."""
+    handshakes don't cross."""
+    # Gossip has news if the peer has become live, or if the address at which it answers (`working`) is different now.
     is_peer_back = reach.is_live and not tunnel.reach.is_live
     has_news = is_peer_back or (reach.is_live and reach.working != tunnel.reach.working)
     tunnel.reach = reach
@@ -308,7 +309,10 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
         return
 
     _adopt_foreign_path(tunnel, around)
-    is_on_punched_path = tunnel.path.nat_port and tunnel.endpoint not in around.overlay  # and not back at a relay
+
+    # A path that was punched through the NATs has rules of its own, until WireGuard sends to a relay again. Only a
+    # punched path has a `nat_port`, and only a relay is reached at an overlay address.
+    is_on_punched_path = tunnel.path.nat_port and tunnel.endpoint not in around.overlay
     if is_on_punched_path:
         _keep_or_leave_punched_path(tunnel, around.relays, now, is_hidden=around.is_hidden)
         return
@@ -316,13 +320,13 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
     watched_path = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
     _follow_peer(tunnel, around, delay_s, now, has_news=has_news)
 
-    has_good_news = is_peer_back or (has_news and reach.working is not None)  # it is back, or at a new address
-    if tunnel.is_in_doubt and has_good_news:
+    is_back_or_at_new_address = is_peer_back or (has_news and reach.working is not None)
+    if tunnel.is_in_doubt and is_back_or_at_new_address:
         _start_over(tunnel, around)
     else:
         _change_path_or_session_if_due(tunnel, watched_path, around, now)
 
-    if is_peer_back and tunnel.silence.verdict is Verdict.UNKNOWN:
+    if is_peer_back and tunnel.silence.verdict is Verdict.UNKNOWN:  # the tunnel has yet to get a reply
         _reopen_to_returned_peer(tunnel, around, delay_s)
 
 
@@ -455,15 +459,17 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
         tunnel.silence.stop()
 
     former_relay_path = relays.find_path(tunnel.session_relay)  # can take the tunnel back without a new session
-    # Only a hidden node has a use for a punched path. It has one if gossip offers no direct path, and also if the path
-    # works and the peer is certified (`is_proven`), because what gossip offers instead may be forged.
+
+    # A hidden node needs the punched path if gossip offers no direct one. It also keeps a punched path that works to a
+    # certified peer (`is_proven`), because the direct path in gossip may be forged. A public node never needs one.
     is_needed = is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)
 
     if tunnel.has_better_path:
         _move_to_better_path(tunnel, now)
     elif is_given_up and former_relay_path is not None:
-        tunnel.move(former_relay_path, is_reset=tunnel.is_reset)
+        tunnel.move(former_relay_path, is_reset=tunnel.is_reset)  # no new reset, but a pending one stands
     elif (is_given_up and relays) or not is_needed:
+        # Another relay can take over, or the punched path isn't needed. Choose a path as for a new tunnel.
         path = choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True)
         tunnel.move(path, is_reset=True)
     elif is_given_up and tunnel.session_relay is not None:
@@ -489,12 +495,13 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
         leaves_at = now + delay_s if is_relay_gone else now
         tunnel.leaves_at = min(tunnel.leaves_at, leaves_at)
 
-    # A peer that moves to a relay has usually found the direct path dead, so postpone the next try of that path.
-    # Don't postpone it if gossip has news about the peer, or if this hidden node hasn't really tried the direct path.
-    # That happens when the peer restarts, loses this node's endpoint, and moves to a relay while this node is still
-    # waiting for the answer to a test packet. The direct path may be fine then, but only a handshake can show it.
-    has_moved_to_relay = was_direct and tunnel.path.relay_port
+    # A peer that restarts loses a hidden node's endpoint. The hidden node sends a test packet, gets no answer, and sees
+    # the peer move to a relay before the test is over. The direct path may be fine, but no handshake has tried it yet.
     is_direct_path_untried = around.is_hidden and tunnel.has_moved_in_test
+
+    # In other cases, a peer that moves to a relay has usually found the direct path dead. Postpone the next try of that
+    # path, unless gossip has news about the peer.
+    has_moved_to_relay = was_direct and tunnel.path.relay_port
     if has_moved_to_relay and not has_news and not is_direct_path_untried:
         tunnel.postpone_retry(now)
 
@@ -506,8 +513,9 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
     path = tunnel.path
     reach = tunnel.reach
 
-    # WireGuard sends to a relay, which may be gone by now.
-    if endpoint in around.overlay or (path.relay_port and endpoint == path.endpoint):
+    # A relay is reached at its overlay address. The relay on record may be gone, and then isn't in `overlay` any more.
+    sends_to_relay = endpoint in around.overlay or (path.relay_port and endpoint == path.endpoint)
+    if sends_to_relay:
         relayed_path = around.relays.find_path(endpoint)
         if relayed_path is None:
             return LEARNED_PATH, False
@@ -518,9 +526,11 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
         is_usable = tunnel.is_proven or path.endpoint in reach.tcp_addresses
         return path, is_usable
 
-    # The path on record is a carrier, a relay or a punched one, or there is none. So any other endpoint comes from the
-    # peer. Keep that endpoint if it works, or if the peer is hidden and so advertises no address to try instead.
-    if path.is_tcp or not path.is_direct:
+    # WireGuard sends straight to the peer, if anywhere. Unless this node has chosen a direct UDP path, WireGuard has
+    # learned that endpoint from the peer.
+    is_endpoint_learned = path.is_tcp or not path.is_direct
+    if is_endpoint_learned:
+        # Keep the endpoint if the peer is hidden and so advertises no address to try instead, or if the tunnel works.
         is_usable = reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
         if endpoint is not None and endpoint in (reach.working, reach.advertised):
             return Path(endpoint), is_usable

@@ -189,24 +189,25 @@ class Silence:
         self._is_doubted = True
 
     def observe(self, rx_bytes: int, tx_bytes: int, last_handshake: int, now: float) -> bool:
-        """Update the verdict from a reading of WireGuard's counters. Return whether the caller must send a test
-        packet."""
+        """Update the verdict from a reading of WireGuard's counters. Return whether the caller must send a test packet.
+
+        `rx_bytes` and `tx_bytes` are totals, and `last_handshake` is 0 until the first handshake is complete."""
         former_rx_bytes, former_tx_bytes = self._counters
-        received_bytes = rx_bytes - former_rx_bytes
-        sent_bytes = tx_bytes - former_tx_bytes
+        rx_delta = rx_bytes - former_rx_bytes
+        tx_delta = tx_bytes - former_tx_bytes
         has_new_handshake = last_handshake not in (0, self._last_handshake)
         self._counters = rx_bytes, tx_bytes
         self._last_handshake = last_handshake
         self._observed_at = now
 
-        if received_bytes and not last_handshake:  # the peer's initiation has arrived, so a session must follow
+        # Whatever arrives before the first handshake is complete is the peer's initiation. A session must follow it.
+        if rx_delta and not last_handshake:
             self._confirmation_due_at = now + self._get_confirmation_wait()
 
-        # Something has arrived if the counter has changed, unless it is now 0, which means that it was reset.
-        has_received = rx_bytes and received_bytes
+        has_received = rx_bytes and rx_delta  # a total that has changed to 0 has only been reset
 
         # What has arrived is a reply, unless it is just the peer's own initiations, which are recognised by their size.
-        has_reply = has_received and (has_new_handshake or received_bytes not in _INITIATIONS_BYTES)
+        has_reply = has_received and (has_new_handshake or rx_delta not in _INITIATIONS_BYTES)
         if has_reply:
             self.verdict = Verdict.WORKS
             self._deadline = inf
@@ -214,10 +215,11 @@ class Silence:
         elif now >= self._deadline:
             self.verdict = self._verdict_at_deadline
             self._deadline = inf
-        elif sent_bytes > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
+        elif tx_delta > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
             # Data has been sent and no deadline is running yet, so start one. The peer owes at least a keepalive.
             self._expect(now + KEEPALIVE_PATIENCE_S, Verdict.SILENT)
 
+        # A test is only started if `doubt` has asked for one, and the last test was long enough ago.
         if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
             return False
         return self._start_test(now)
