@@ -112,14 +112,16 @@ class GatewayLiveness:
         self._was_connected = is_connected
 
         opinions = {}
-        for name, is_alive in alive.items():
+        for name, gossip_says_alive in alive.items():
             opinion = self._opinions.get(name)
             if opinion is None:
-                opinion = _Opinion(now, is_alive=is_alive is None or is_alive)  # unknown counts as alive
+                is_unknown_or_alive = gossip_says_alive is None or gossip_says_alive
+                opinion = _Opinion(now, is_alive=is_unknown_or_alive)
             opinions[name] = opinion
 
-            if is_alive is not None and is_alive is not opinion.is_alive_in_gossip:
-                opinion.is_alive_in_gossip = is_alive
+            # The delay starts over whenever gossip changes its opinion.
+            if gossip_says_alive is not None and gossip_says_alive is not opinion.is_alive_in_gossip:
+                opinion.is_alive_in_gossip = gossip_says_alive
                 opinion.since = now
             if not has_stayed_connected:  # time without a connection doesn't count towards the delay
                 opinion.since = now

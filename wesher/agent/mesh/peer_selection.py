@@ -32,7 +32,8 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.options import Pinned
-from privhelper.owner import PROOF, get_prefix_length
+from privhelper.owner import PROOF
+from privhelper.owner import get_prefix_length as get_token_prefix_length
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer, needs_certificate
 from wesher.agent.mesh.address_claims import Claimant
@@ -168,7 +169,8 @@ def _would_capture_underlay(peer: Peer, underlay: Container[str]) -> bool:
 
     A token's holder can search for a name that hashes to any address. The route to that peer would then cut this node
     off from the other one."""
-    return get_prefix_length(peer) > 0 and str(peer.overlay_addr) in underlay
+    is_token_admitted = get_token_prefix_length(peer) > 0
+    return is_token_admitted and str(peer.overlay_addr) in underlay
 
 
 class _Outcome(NamedTuple):
@@ -253,9 +255,12 @@ class _Contest:
         winner_by_address = {peer.overlay_addr: peer for peer in worst_claim_first}
         winner_names = {peer.name for peer in winner_by_address.values()}
 
-        # Finally hand out addresses, keys and names, to those winners first. The others follow in order of precedence
-        # (the sort is stable), because a peer that has lost its address leaves its key and name free.
-        winners_first = sorted(by_precedence, key=lambda peer: peer.name not in winner_names)
+        def is_loser(peer: Peer) -> bool:
+            return peer.name not in winner_names
+
+        # Finally hand out addresses, keys and names, to those winners first. The losers get another chance after them,
+        # because a peer that has lost its address leaves its key and name free for another peer.
+        winners_first = sorted(by_precedence, key=is_loser)  # each group stays in order of precedence
         return _remove_duplicates(winners_first, reserved, get_unique_attributes)
 
     def _rank_address_claim(self, peer: Peer) -> tuple[object, ...]:
@@ -264,7 +269,7 @@ class _Contest:
         has_working_tunnel = is_active and peer.public_key in self._keys_with_recent_handshake
         claimant = Claimant(peer.name, self._candidates[peer.name].claim, has_working_tunnel=has_working_tunnel)
 
-        is_token_admitted = get_prefix_length(peer) > 0
+        is_token_admitted = get_token_prefix_length(peer) > 0
         return is_token_admitted, *claimant.rank()
 
 
@@ -369,7 +374,7 @@ class PeerSelector:
     def _update_underlay(self) -> Set[str]:
         """Refresh the underlay (see `select_peers`), and return the addresses that have joined or left it."""
         former_underlay = self._underlay
-        self._underlay = self._list_underlay() if self._claims.token_admitted else frozenset()
+        self._underlay = self._list_underlay() if self._claims.token_admitted_names else frozenset()
         return former_underlay ^ self._underlay
 
     def _record_claims(self, names: Iterable[str], retained: Mapping[str, Peer], pinned: Pinned) -> None:
@@ -385,15 +390,16 @@ class PeerSelector:
                 if meta is not None:
                     peers.append(build_peer(name, member.endpoint.ip, meta, pinned))
 
-            self._claims.replace(name, peers, pinned)
+            self._claims.update_node(name, peers, pinned)
 
 
 class _Claims:
     """Who claims each key, name and address in the overlay net, whether or not the claim is acceptable. An endpoint in
-    that net counts as a claim, because a retained peer must not capture it."""
+    that net counts as a claim, because a retained peer must not capture it. Also tracks which of these nodes a token
+    has admitted."""
 
     def __init__(self) -> None:
-        self.token_admitted: set[str] = set()  # the names of the nodes that a token has admitted
+        self.token_admitted_names: set[str] = set()
         self._by_name: dict[str, tuple[bytes | str, ...]] = {}
         self._holders: dict[bytes | str, list[str]] = {}
         self._shared: set[bytes | str] = set()  # the claims that have several holders
@@ -414,14 +420,15 @@ class _Claims:
         """Return the names that share a claim with another name."""
         return self.list_holders(self._shared)
 
-    def replace(self, name: str, peers: Collection[Peer], pinned: Pinned) -> None:
-        """Replace the claims of the node `name`. `peers` are its retained peer, its live one, both or neither.
+    def update_node(self, name: str, peers: Collection[Peer], pinned: Pinned) -> None:
+        """Replace what is recorded about the node `name`: its claims, and whether a token has admitted it.
 
-        A node with any peer claims its name, each peer's key, and each peer's addresses in the overlay net."""
+        `peers` are its retained peer, its live one, or both. With no `peers`, the node is just forgotten."""
         self._remove(name)
         if not peers:
             return
 
+        # The node claims its name, each peer's key, and each peer's addresses in the overlay net.
         claims: set[bytes | str] = {name.lower()}
         for peer in peers:
             claims.add(peer.public_key)
@@ -435,11 +442,13 @@ class _Claims:
                 self._shared.add(claim)
             self._holders.setdefault(claim, []).append(name)
 
-        if pinned.owners and any(get_prefix_length(peer) > 0 for peer in peers):
-            self.token_admitted.add(name)
+        # A token vouches for the first characters of a node's name. Without a token, that prefix is empty.
+        is_token_admitted = pinned.owners and any(get_token_prefix_length(peer) > 0 for peer in peers)
+        if is_token_admitted:
+            self.token_admitted_names.add(name)
 
     def _remove(self, name: str) -> None:
-        self.token_admitted.discard(name)
+        self.token_admitted_names.discard(name)
         for claim in self._by_name.pop(name, ()):
             holders = self._holders[claim]
             holders.remove(name)
@@ -543,6 +552,7 @@ def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer])
     3   the more a peer holds, the sooner it comes
     4   the name breaks ties
     """
+    # Find the peer that holds each key and each name.
     holder_by_claim = {}
     for peer in peers:
         if peer.name in active_peers:
@@ -553,10 +563,11 @@ def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer])
 
     def get_precedence(peer: Peer) -> tuple[bool, bool, int, str]:
         holders = [holder_by_claim[claim] for claim in _get_key_and_name(peer) if claim in holder_by_claim]
-        held_count = holders.count(peer.name)
-        is_intruder = held_count < len(holders)  # one of the holders is another peer
-        is_token_admitted = get_prefix_length(peer) > 0
-        return is_token_admitted, is_intruder, -held_count, peer.name
+        held_by_itself = holders.count(peer.name)  # how many of its two claims, the key and the name
+        held_by_anyone = len(holders)
+        is_intruder = held_by_anyone > held_by_itself
+        is_token_admitted = get_token_prefix_length(peer) > 0
+        return is_token_admitted, is_intruder, -held_by_itself, peer.name
 
     return sorted(peers, key=get_precedence)
 
