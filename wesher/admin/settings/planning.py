@@ -108,8 +108,7 @@ def plan_changes(
     """Check `changes` and work out the new settings, without writing them.
 
     `from_mesh_file` has all the settings that a mesh file gives this node, or is None if no mesh file is being applied.
-    A comment in the settings file marks the variables that came from a mesh file. If a marked variable is no longer in
-    the mesh file, it returns to its default.
+    A setting that came from an earlier mesh file, and is missing from this one, returns to its default.
 
     Raises ValueError for invalid settings, and CommandError if the service wouldn't take them from `file`.
     """
@@ -117,6 +116,7 @@ def plan_changes(
     old_text = file.read()
     settings = read_settings(service, file)
 
+    # The settings file has a comment that marks which of its variables came from a mesh file.
     old_marked = list_marked(old_text)
     if from_mesh_file is None:
         new_marked = old_marked
@@ -129,6 +129,8 @@ def plan_changes(
     if service is not None:
         refuse_overridden(service, file, all_changes)
     options = check_changes(settings.variables, all_changes)
+
+    # A token's certificate is long, and has to fit in the node's metadata together with the routes.
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
 
@@ -287,19 +289,15 @@ class _OpenConnections:
         self._overlay_addr = overlay_addr
         self._members = members
 
+        # A client is the other end of an open connection. The mesh clients are mainly those that use a tunnel.
         all_clients = list_clients() + list_tracked_clients()
         remote_clients = [client for client in all_clients if client.address != overlay_addr]
         self._clients = leave_out_former_guests(remote_clients, plan.settings, plan.new_settings, overlay_addr)
         self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
 
-        # Of the guests that this node serves, keep those added by hand, and those that the new settings admit.
-        admitted_addresses = {guest.address for guest in plan.options.guests}
-        self._own_guests = []
-        for guest in served_guests:
-            is_added_by_hand = not guest.is_from_file
-            if is_added_by_hand or guest.address in admitted_addresses:
-                self._own_guests.append(guest)
+        self._own_guests = _select_remaining_guests(served_guests, plan.options)
 
+        # A connection may come from a member, a guest that this node serves, or any guest in the new settings.
         self._names_by_address = {member.overlay_addr: member.name.raw for member in members}
         for own_guest in self._own_guests:
             self._names_by_address[own_guest.address] = own_guest.name
@@ -320,6 +318,17 @@ class _OpenConnections:
     def _is_from(self, client: Client, sources: Collection[str]) -> bool:
         # The address always counts, because the agent could give it a new name every time.
         return self._names_by_address.get(client.address) in sources or str(client.address) in sources
+
+
+def _select_remaining_guests(served_guests: Sequence[Guest], new_options: StartOptions) -> list[Guest]:
+    """Return those of the `served_guests` that were added by hand, or that the `new_options` admit."""
+    admitted_addresses = {guest.address for guest in new_options.guests}
+    remaining_guests = []
+    for guest in served_guests:
+        is_added_by_hand = not guest.is_from_file
+        if is_added_by_hand or guest.address in admitted_addresses:
+            remaining_guests.append(guest)
+    return remaining_guests
 
 
 def _select_mesh_clients(

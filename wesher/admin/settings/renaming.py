@@ -34,18 +34,23 @@ class Renaming:
     new_name: str
 
     def list_lost_access(self, rules: Sequence[AccessRule], clients: Collection[Client]) -> Iterator[Loss]:
-        """Yield a loss for each of this node's `rules` that would stop matching the renamed node, followed by one for
-        each port at which that would cut off one of the `clients`.
+        """Yield what the renamed node could no longer reach on this host, which has these access `rules`.
 
-        A rule is skipped if the rules for the new name allow everything that it does.
+        There is a loss for each rule whose access the node would lose. It is followed by a loss for each port of that
+        rule at which one of the `clients` (the open connections) would be cut off.
         """
         rules_for_new_name = [rule for rule in rules if matches_name(rule.names, self.new_name)]
         clients_from_node = [client for client in clients if client.address == self.node.overlay_addr]
         blocked_clients = [client for client in clients_from_node if not is_allowed(client, rules_for_new_name)]
 
         for rule in rules:
-            if not is_named(rule, self.node) or allows_all(rules, self.new_name, rule):
+            matches_old_name = is_named(rule, self.node)
+            if not matches_old_name:
                 continue
+            new_name_has_same_access = allows_all(rules, source=self.new_name, wanted=rule)
+            if new_name_has_same_access:
+                continue
+
             old_text = describe_value((rule,))
             new_text = describe_value((rule._replace(pattern=self.new_name),))
             yield Loss(f"the rule {old_text} would no longer match; {self.new_name} needs allow+={new_text}")

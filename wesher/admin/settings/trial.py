@@ -104,7 +104,8 @@ class Trial:
     def _await_recovery(self, mtu: int) -> str:
         """Wait for the node to work as well as before. Return "" if it does, or the last fault when time is up.
 
-        It has to pass two checks in a row. The time limit is WAIT_S, and is raised for faults that are slow to clear.
+        It has to pass two checks in a row. The time limit is WAIT_S, but two kinds of fault get longer to clear: a lost
+        tunnel, which may have to try several paths, and a conflict with this node's own previous address.
         """
         began = time.monotonic()
         time_limit_s = WAIT_S
@@ -114,18 +115,23 @@ class Trial:
             fault = find_regression(self.before, observation)
             if not fault:
                 fault = find_lost_tunnels(self.daemon, self.witnesses)
-                if fault:  # a lost tunnel gets more time, since it may have to try several paths
+                if fault:
                     time_limit_s = max(time_limit_s, REROUTING_WAIT_S)
             if not fault and has_passed_last_check:
                 return ""
 
-            # If all that is wrong is that other nodes still know this one at its old address, give them more time.
-            new_faults = list_new_faults(self.before, observation)
-            has_only_namesake_faults = bool(new_faults) and NAMESAKE_FAULTS.issuperset(new_faults)
-            if has_only_namesake_faults:
+            if self._conflicts_only_with_previous_address(observation):
                 time_limit_s = NAMESAKE_WAIT_S
             if fault and time.monotonic() > began + time_limit_s:
                 return fault
 
             has_passed_last_check = not fault
             time.sleep(SETTLE_S if has_passed_last_check else _RETRY_INTERVAL_S)
+
+    def _conflicts_only_with_previous_address(self, observation: Observation) -> bool:
+        """Return whether the node has new problems, and all of them say that another node has its name or key.
+
+        That is expected after a change of address, as long as the other nodes still know this one at the previous one.
+        """
+        new_faults = list_new_faults(self.before, observation)
+        return bool(new_faults) and NAMESAKE_FAULTS.issuperset(new_faults)

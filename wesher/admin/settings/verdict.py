@@ -117,17 +117,25 @@ def observe(
     routes = _find_routes(clients)
     try:
         status = daemon.get(NodeStatus)
-        # A client's carriers are the peers whose tunnels it may come through. Clients outside the mesh have no entry.
-        carriers = _find_carriers(status, routes)
+        # For each client that is routed through the mesh, the peers whose tunnels may carry its packets.
+        peers_by_client = _find_carriers(status, routes)
         has_moved = before is not None and before.gossip_addr != status.node.gossip_addr
-        peers_to_test = _choose_peers_to_test(status, carriers)
+        peers_to_test = _choose_peers_to_test(status, peers_by_client)
         working_peers = _find_working_tunnels(daemon, peers_to_test, mtu, has_moved=has_moved)
     except UserError:  # the agent doesn't answer, so only the routes are known
         return Observation(routes=routes)
 
-    clients_without_tunnel = [client for client, peers in carriers.items() if _is_stranded(peers, working_peers)]
-    clients_of_own_subnets = [client for client in carriers if _is_advertised(status, client.local)]
-    carrier_names = {client: peers[0].name for client, peers in carriers.items() if peers}
+    clients_without_tunnel = []
+    clients_of_own_subnets = []
+    carrier_names = {}
+    for client, peers in peers_by_client.items():
+        if _is_stranded(peers, working_peers):
+            clients_without_tunnel.append(client)
+        if _is_advertised(status, client.local):
+            clients_of_own_subnets.append(client)
+        if peers:
+            carrier_names[client] = peers[0].name  # for messages, which name only one peer
+
     return Observation(
         routes=routes,
         stranded=clients_without_tunnel,
