@@ -156,20 +156,26 @@ class AddressAdvertiser:
         else:
             self.problem = ""
 
+        self._record_check_result(replacement)
+        if replacement is None:
+            return
+
+        checks_needed = MIN_CONFIRMATIONS
+        if is_reached:
+            # There is no hurry, because members still reach the current address. Each node waits for its own random
+            # number of checks, so that the nodes on a renumbered network don't all move in the same second.
+            checks_needed = self._checks_needed_if_reached
+        if self._same_result_count >= checks_needed:
+            self._same_result_count = 0
+            self._switch_to(replacement, is_on_host=is_on_host)
+
+    def _record_check_result(self, replacement: Address | None) -> None:
+        """Remember the better address that a check has found, or None, and how many checks in a row have agreed."""
         if replacement == self._replacement:
             self._same_result_count += 1
         else:
             self._same_result_count = 1
         self._replacement = replacement
-        if replacement is None:
-            return
-
-        # While members still reach the current address, wait for a random number of checks. Otherwise, every node on a
-        # renumbered network would move in the same second.
-        checks_needed = self._checks_needed_if_reached if is_reached else MIN_CONFIRMATIONS
-        if self._same_result_count >= checks_needed:
-            self._same_result_count = 0
-            self._switch_to(replacement, is_on_host=is_on_host)
 
     def _should_compare_addresses(self, advertised: Address, *, is_on_host: bool, is_reached: bool) -> bool:
         """Return whether this check should look for a better address than `advertised`.
@@ -230,9 +236,10 @@ class AddressAdvertiser:
         self._gossip.link_index = next(indexes, 0)
 
     def _switch_to(self, address: Address, *, is_on_host: bool) -> None:
-        """Advertise `address`, as the local one if this node is behind NAT, and log why.
+        """Advertise `address` in place of this host's old address, and log why.
 
-        `is_on_host` says whether the host still has the old address. Raise AddressGone if gossip is bound to that one.
+        `is_on_host` says whether the host still has the old address. With --bind-iface, gossip is bound to the old
+        address and can't move, so raise AddressGone instead.
         """
         identity = self._node.identity
         before = identity.own_ip
@@ -250,10 +257,11 @@ class AddressAdvertiser:
             log.warning("no other node has reached this one at %s; now advertising %s", before, address)
 
         self._set_link_interface(address)
-        if identity.local_ip is None:
-            self._local_node.change_address(address)
-        else:
+        is_behind_nat_or_firewall = identity.local_ip is not None
+        if is_behind_nat_or_firewall:  # the gossip address is a translated or overlay address, and stays the same
             identity.local_ip = address
             self._local_node.advertise()
+        else:
+            self._local_node.change_address(address)
         self._update_alternate()
         self._on_changed()

@@ -214,17 +214,21 @@ class NatDetector:
         return chosen
 
     async def _rank_candidates(self) -> list[Address]:
-        """Return all addresses that could be asked, best first: those of the live members, and one public contact."""
+        """Return all addresses that could be asked, best first: those of the live members, and one public contact.
+
+        Also remove from `_asked_member_ips` the addresses at which no live member can be asked any more.
+        """
         candidates = []
         for member in self._node.get_live_others():
             candidates += self._list_askable_addresses(member)
-        self._asked_member_ips.intersection_update(candidates)  # forget the addresses that can no longer be asked
+        self._asked_member_ips.intersection_update(candidates)
 
         # The sort below keeps this random order within a rank, so this node doesn't keep asking a member that lies.
         self._rng.shuffle(candidates)
 
-        # Put one public contact from --join first within its rank. A hostile member may have told that contact a wrong
-        # public address. Our request names the address that we have dialled, so the contact learns the right one again.
+        # Put one public contact from --join first within its rank, for the contact's sake. A hostile member could lie
+        # to the contact about the contact's own public address, and the contact would then advertise a wrong one. Our
+        # request says which address we have dialled, so it tells the contact the right one again.
         contacts = self._drop_revoked(await self._resolve_contacts())
         public_contacts = [
             ip for ip in contacts if not is_private(ip) and not is_of_this_host(ip) and self._has_route(ip)
