@@ -184,15 +184,17 @@ class ControlApi:
         ]
         contacts = [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, members)]
 
-        # From this node's own --join, pass on the DNS names, and the contacts that have another port.
+        # Also offer two kinds of contact from this node's own --join: those at an unusual port, and DNS names.
         dns_names = []
         other_port_contacts = []
         for contact in self._core.config.join:
-            if contact.port not in (0, identity.port):
+            usual_ports = (0, identity.port)  # 0 means that --join names no port
+            if contact.port not in usual_ports:
                 other_port_contacts.append(contact)
             elif is_dns_name(contact.host):
                 dns_names.append(contact.host)
-        port_contacts = [str(contact) for contact in list_shared_contacts(other_port_contacts)]
+        usable_elsewhere = list_shared_contacts(other_port_contacts)  # without those that only this host can use
+        port_contacts = [str(contact) for contact in usable_elsewhere]
 
         cluster_key = await self.get_cluster_key()
         return {

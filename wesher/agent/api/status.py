@@ -232,13 +232,16 @@ class _TunnelTable:
         self._names_by_address = {entry["overlay_addr"]: entry["name"] for entry in entries}
         self._tunnels_by_key = {_encode_base64(tunnel.public_key): tunnel for tunnel in tunnels}
 
-        # WireGuard sees a tunnel over TCP at a port on loopback, so show the far end of that connection instead.
-        carried_tunnels = {}
+        # If a TCP connection carries a tunnel, WireGuard's endpoint is just a port on loopback. Show the far end of the
+        # TCP connection instead.
+        tunnels_over_tcp = {}
         for key, tunnel in self._tunnels_by_key.items():
-            if tunnel.endpoint == LOOPBACK:
-                carried_tunnels[key] = replace(tunnel, endpoint=carriers.get(tunnel.port))
-        self._tunnels_by_key |= carried_tunnels
-        self._names_over_tcp = {entry["name"] for entry in entries if entry["public_key"] in carried_tunnels}
+            is_over_tcp = tunnel.endpoint == LOOPBACK
+            if is_over_tcp:
+                far_end = carriers.get(tunnel.port)
+                tunnels_over_tcp[key] = replace(tunnel, endpoint=far_end)
+        self._tunnels_by_key.update(tunnels_over_tcp)
+        self._names_over_tcp = {entry["name"] for entry in entries if entry["public_key"] in tunnels_over_tcp}
 
     def build_fields(self, entry: Mapping[str, Any]) -> dict[str, Any]:
         """Return WireGuard's view of the tunnel to one member, the path that it takes, and the reason for that."""
@@ -365,9 +368,11 @@ def _build_member_entry(
     """Return one node's entry in the answer to `wesher members`."""
     member = records.member
     meta = decode_or_none(records.metadata)
-    peer = records.peer
+
+    # Without metadata, the address and key come from the retained tunnel, or from a certificate if that is all we have.
+    fallback_peer = records.peer
     if records.is_absent and records.certificate is not None:
-        peer = records.certificate.as_peer()  # for its address and key
+        fallback_peer = records.certificate.as_peer()
 
     last_seen_s = _measure_last_seen(records.saved, seconds_since_2020)
     if member is None:
@@ -383,7 +388,7 @@ def _build_member_entry(
         "retained": records.peer is not None and not records.is_live,
         "since_s": since_s,
         "gossip_addr": _format_gossip_addr(records, cluster_port),
-        **_build_meta_fields(meta, peer),
+        **_build_meta_fields(meta, fallback_peer),
         "approved": None if ownership is None else _is_approved(records, ownership),
         "subnets": _list_subnets(meta),
         "certificate": _encode_certificate(meta),
@@ -500,23 +505,29 @@ def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Map
 def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, float | None] | None) -> dict[str, Any]:
     """Return whether the tunnel is direct or relayed, why, and the seconds until a direct path may be tried again.
 
-    `tunnel` is the result of `_build_tunnel_fields`. If both ends are hidden, `traversal` is the state of hole
-    punching: why the tunnel would be relayed, and the seconds until the next attempt. Otherwise it is None.
+    `tunnel` is the result of `_build_tunnel_fields`. `traversal` is the state of hole punching, which is only needed if
+    both ends are hidden: why the tunnel would be relayed, and the seconds until the next attempt.
     """
     if tunnel["relay"] is not None:
-        if traversal is None:  # one end can be dialled, so WireGuard's packets must be blocked
+        if traversal is None:  # NAT is not the obstacle, so something must be blocking WireGuard's packets
             return _make_path_fields("relayed", RelayReason.BLOCKED.value)
         reason, retry_s = traversal
         return _make_path_fields("relayed", reason.value, retry_s)
     if tunnel["endpoint"] is None:
         return _make_path_fields(path=None, reason=None)
-    if traversal is None:
+    if traversal is None:  # one end accepts connections, so no hole has to be punched
         return _make_path_fields("direct", "reachable")
+    reason, _ = traversal
+    return _build_hidden_path_fields(tunnel, reason)
 
-    # Both ends are hidden, so the endpoint may be just a guess. The path is unknown until there is a handshake.
+
+def _build_hidden_path_fields(tunnel: Mapping[str, Any], reason: RelayReason) -> dict[str, Any]:
+    """Return the path of a tunnel between two hidden nodes that has an endpoint and no relay.
+
+    The endpoint may be just a guess, so the path is unknown until a handshake confirms it.
+    """
     if tunnel["last_handshake_s"] is None:
         return _make_path_fields(path=None, reason=None)
-    reason, _ = traversal
     if reason is RelayReason.TRYING:  # the handshake may be older than the endpoint that is being tried
         return _make_path_fields(path=None, reason=RelayReason.TRYING.value)
     if is_private(ip_address(tunnel["endpoint"])):  # the two share a network, so no hole had to be punched
