@@ -118,9 +118,9 @@ class MemberDiscovery:
     def _describe_missing_contacts(self) -> list[str]:
         """Return an encoded fault for each contact that doesn't answer or resolve, although the mesh has been found.
 
-        A contact at any address of a remembered member is skipped, because that member's own state already shows
-        whether it has failed or left. This also covers a cloud node's private address: a token for containers lists
-        that as a contact, although it may be unreachable from here.
+        A contact that is a remembered member is skipped, because the status already shows whether that member has
+        failed or left. Any of the member's addresses counts, even a private one. A token for containers lists a cloud
+        node's private address as a contact, and it is no fault if that address is unreachable from here.
         """
         missing_contacts = self._cluster_join.missing_contacts
         if not missing_contacts:
@@ -131,7 +131,9 @@ class MemberDiscovery:
         for host, endpoints in missing_contacts.items():
             if not endpoints:
                 problems.append(Fault.CONTACT_UNRESOLVED.encode(escape_name(host)))
-            elif remembered_addresses.isdisjoint(str(endpoint.ip) for endpoint in endpoints):
+                continue
+            is_remembered_member = any(str(endpoint.ip) in remembered_addresses for endpoint in endpoints)
+            if not is_remembered_member:
                 problems.append(Fault.CONTACT_MISSING.encode(escape_name(host)))
         return problems
 

@@ -136,11 +136,12 @@ class ClusterJoin:
         """Try the contacts until this node has joined their mesh, or until all of them turn out to be this node.
 
         It has joined once it knows another live member, and one of the contacts has answered or is a live member.
+        Until then, `contact_fault` says why the last attempt has failed.
         """
         self.contact_fault = Fault.NO_ANSWER
         while True:
             ownership = self._local_node.ownership
-            needed_approval = ownership.needs_approval  # read first, since the attempt may bring the certificate
+            was_unapproved = ownership.needs_approval  # read first, since the attempt may bring the certificate
             answers, unresolved = await self._try_contacts()
             if not answers and not unresolved:
                 break  # every contact is this node
@@ -152,15 +153,15 @@ class ClusterJoin:
 
             delay_s = self._backoff.take_next_delay()
             is_turned_away = self.contact_fault is Fault.NOT_ACCEPTED
-            is_awaiting_approval = is_turned_away and needed_approval and not ownership.is_revoked
+            is_awaiting_approval = is_turned_away and was_unapproved and not ownership.is_revoked
             if is_awaiting_approval:
                 delay_s = min(delay_s, KNOCK_INTERVAL_S)  # an owner may approve this node at any moment
 
-            if member_endpoints:  # other nodes have joined this one, so it isn't alone
+            is_joined_by_others = bool(member_endpoints)
+            is_unapproved_or_revoked = was_unapproved or ownership.is_refused
+            if is_joined_by_others:
                 log.debug("no contact has answered yet, retrying in %.1fs", delay_s)
-            elif is_turned_away and (needed_approval or ownership.is_refused):
-                # The cause is that this node is revoked or unapproved, or was unapproved when the attempt began.
-                # keys/statements.py logs that, so no error is needed here.
+            elif is_turned_away and is_unapproved_or_revoked:  # no error, because keys/statements.py logs the cause
                 log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)
             else:
                 reasons = _describe_failures(answers, unresolved)
@@ -302,8 +303,8 @@ class ClusterJoin:
     async def _join_while_unapproved(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
         """Try to join at all `endpoints` at once, and return the result for each one that has finished.
 
-        Normally this waits for all of them. But once any contact has answered, it also returns when `retry_now` is
-        called, as happens after an approval. That way, silent contacts don't delay the next attempt.
+        Contacts that stay silent must not hold things up. So once any contact has answered, set `contact_fault` right
+        away. From then on, also return early if `retry_now` is called, as happens when an owner approves this node.
         """
         joins = {endpoint: asyncio.create_task(self._local_node.join(endpoint)) for endpoint in endpoints}
         retry_request = asyncio.create_task(self._retry_requested.wait())
@@ -311,19 +312,17 @@ class ClusterJoin:
         has_answer = False
         try:
             while len(results) < len(joins):
-                if has_answer and retry_request.done():
-                    break
                 awaited: list[asyncio.Task[Any]] = [task for endpoint, task in joins.items() if endpoint not in results]
                 if has_answer:
+                    if retry_request.done():
+                        break
                     awaited.append(retry_request)
                 await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
 
                 results = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
                 if _has_any_answered(results.values()):
                     has_answer = True
-                    # This node is unapproved, so a contact that answers doesn't accept it yet. Report that now,
-                    # without waiting for the silent contacts.
-                    self.contact_fault = Fault.NOT_ACCEPTED
+                    self.contact_fault = Fault.NOT_ACCEPTED  # the contact is up, but this node isn't approved yet
         finally:
             for task in (*joins.values(), retry_request):
                 task.cancel()

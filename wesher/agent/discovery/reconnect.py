@@ -15,6 +15,7 @@ from privhelper.addressing import Address
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
 from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.waiting import wait_for_event
 from wesher.common.host.clock import monotonic
@@ -95,7 +96,7 @@ class Reconnector:
         self._attempts.clear()
 
     def _find_targets(self) -> dict[Endpoint, float]:
-        """Return the endpoints of the missing nodes, each with its longest delay between attempts in seconds.
+        """Return the endpoints of the missing nodes, each with its backoff limit in seconds.
 
         Endpoints that now belong to a live member or to this node are skipped. If this node is revoked, the result is
         empty.
@@ -108,18 +109,24 @@ class Reconnector:
         for node in self._list_nodes_to_seek(live_members):
             for ip in self._list_addresses(node):
                 to = make_endpoint(ip.packed, self._node.identity.port)
-                targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
+                limit_s = self._get_longest_delay(node)
+                targets[to] = min(limit_s, targets.get(to, inf))  # if nodes share an endpoint, the lowest limit wins
         if not targets:
             return {}
 
-        # Drop the live members' endpoints. Building every member's `endpoint` would be slow, so first rule out most
-        # members by the last four bytes of their raw address. Those are the same in IPv4's 4-byte and 16-byte forms.
+        self._remove_member_endpoints(targets, live_members.values())  # this node is one of the live members
+        return targets
+
+    @staticmethod
+    def _remove_member_endpoints(targets: dict[Endpoint, float], members: Iterable[Member]) -> None:
+        """Remove the endpoints of `members` from `targets`."""
+        # Building every member's `endpoint` would be slow, so first rule out most members by their raw address. An IPv4
+        # address may be stored in 4 bytes or in 16, so compare the last four, which are the same in both forms.
         target_suffixes = {to.ip.packed[-4:] for to in targets}
-        for member in live_members.values():
+        for member in members:
             may_be_target = member.addr[-4:] in target_suffixes
             if may_be_target:
                 targets.pop(member.endpoint, None)
-        return targets
 
     def _list_nodes_to_seek(self, live_names: Collection[str]) -> Sequence[SavedNode]:
         """Return the known nodes that aren't live. Revoked ones are left out, unless this node may need them."""
