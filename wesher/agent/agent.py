@@ -281,8 +281,9 @@ class Agent:
                 return
             if self.discovery.is_turned_away:
                 ownership = self.core.local_node.ownership
-                needs_approval = not ownership.signed_addresses and not ownership.admits_unsigned
-                if needs_approval:
+                has_valid_certificate = bool(ownership.signed_addresses)
+                is_certificate_required = not ownership.admits_unsigned
+                if is_certificate_required and not has_valid_certificate:
                     return
             await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
 

@@ -75,12 +75,17 @@ class Core:
         sockets: tuple[socket.socket, socket.socket],
         on_event: Callable[[Event], None],
     ) -> None:
-        """Build the shared objects. Raise StartError if a token has admitted this node, and its subnets leave no room
-        in the metadata for the token's certificate."""
+        """Set up gossip, the known nodes and this node's own state, from the `config` and what the last run `saved`.
+
+        A node that a token has admitted must fit both its subnets and the token's certificate into its metadata. Raise
+        StartError if they don't fit.
+        """
         assert saved.cluster_key is not None  # noqa: S101 - prepare_state sets it
         name = session.pinned.node_name
         today = seconds_since_2020()
-        # This node, its peers, and as many members again without a tunnel, so that `wesher status` can name them.
+
+        # Leave room for this node, for `max_peers` members with a tunnel, and for as many without one. Those are
+        # tracked so that `wesher status` can name them.
         max_members = 1 + 2 * session.pinned.max_peers
 
         keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
