@@ -62,6 +62,7 @@ from wesher.launcher.wireguard.link import check_port
 _T = TypeVar("_T")
 
 _DEFAULT_PORT: Final = 51821
+_NO_PORT: Final = 0  # the user has passed none with --endpoint
 
 _MIN_ADDRESSES: Final = 4  # the first and last are unused, and one is this node's
 
@@ -78,7 +79,7 @@ def _validate_guest_name(_ctx: click.Context, _param: click.Parameter, text: str
 
 
 def _parse_endpoint(_ctx: click.Context, _param: click.Parameter, text: str | None) -> tuple[str, int] | None:
-    """Return the host and the port, which is 0 if it is left out. Raises BadParameter if either is invalid."""
+    """Return the host and the port, or _NO_PORT if it is left out. Raises BadParameter if either is invalid."""
     if text is None:
         return None
     match = _ENDPOINT.fullmatch(text)
@@ -89,7 +90,7 @@ def _parse_endpoint(_ctx: click.Context, _param: click.Parameter, text: str | No
 
     host, port_text = match.groups()
     if not port_text:
-        return host, 0
+        return host, _NO_PORT
     try:
         return host, parse_port(port_text)
     except ValueError as error:
@@ -169,28 +170,22 @@ def guest_add(
         guests = _parse_file(read_guests, old_text)
         _require_unused_name(name, guests)
 
-        host, wanted_port = endpoint or (guest_link.find_public_host(daemon), 0)  # port 0 means none was passed
+        host, wanted_port = endpoint or (guest_link.find_public_host(daemon), _NO_PORT)
         mesh_networks = guest_link.list_mesh_networks(daemon)
         unrouted = _find_unrouted(reach, mesh_networks)
         reach = reach or mesh_networks  # without --reach, the guest reaches the whole mesh
 
-        # The first guest sets up the link, which is the WireGuard interface that all guests share.
-        is_first_guest = guest_link.is_dormant(old_text) or not old_text
-        if is_first_guest:
-            text_with_link = _make_link_text(net, reach[0].version, mesh_networks, wanted_port or _DEFAULT_PORT)
-        else:
-            text_with_link = old_text
+        # The link is the WireGuard interface that all guests share.
+        text_with_link = _add_link_if_first_guest(old_text, net, reach, mesh_networks, wanted_port)
         link = _parse_file(read_link, text_with_link)
         guest_link.check_networks(link, net, reach)
         _check_exit_and_names(link, daemon.interface, has_exit=has_exit, has_names=names)
 
         address = _choose_free_address(link, guests)
         private_key = guest_link.generate_private_key()
-        new_guest = Guest(name, guest_link.derive_public_key(private_key), address, reach)
-        if names or has_exit:
-            new_guest = new_guest._replace(names=daemon.interface)  # it may look up the names of this interface's mesh
-        if has_exit:
-            new_guest = new_guest._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
+        public_key = guest_link.derive_public_key(private_key)
+        new_guest = Guest(name, public_key, address, reach)
+        new_guest = _grant_names_and_exit(new_guest, daemon, host, has_names=names, has_exit=has_exit)
 
         port = wanted_port or link.port
         settings = _format_app_settings(new_guest, private_key, link, f"{host}:{port}")
@@ -199,10 +194,9 @@ def guest_add(
         new_text = add_guest(text_with_link, new_guest)
         guest_link.replace_file_and_apply(old_text, new_text)
         if new_guest.names:
-            # If the name server doesn't answer, `await_name_server` undoes the change by restoring this text. If there
-            # were no guests before, pass an empty text, which makes it remove the link altogether.
+            # If the name server doesn't answer, the file is rolled back. An empty text removes the link too.
             text_to_restore = old_text if guests else ""
-            guest_link.await_name_server(link.address.ip, text_to_restore, new_text)
+            guest_link.await_name_server(link.address.ip, before=text_to_restore, after=new_text)
 
     click.echo(f"{settings}{picture}")
     next_steps = _list_next_steps(new_guest, link, port, has_picture=bool(picture))
@@ -227,6 +221,19 @@ def _require_unused_name(name: str, guests: Sequence[Guest]) -> None:
         raise CommandError(f"guest {name} already exists; for a new key, first run: sudo wesher guest remove {name}")
 
 
+def _add_link_if_first_guest(
+    text: str, wanted_net: Network | None, reach: Sequence[Network], mesh_networks: Sequence[Network], wanted_port: int
+) -> str:
+    """Return the `text` of the guests' file or, for the first guest, a new text that sets up the link.
+
+    A dormant file, which merely keeps the key of a link that is no longer used, counts as empty.
+    """
+    is_first_guest = guest_link.is_dormant(text) or not text
+    if is_first_guest:
+        return _make_link_text(wanted_net, reach[0].version, mesh_networks, wanted_port or _DEFAULT_PORT)
+    return text
+
+
 def _make_link_text(wanted_net: Network | None, ip_version: int, mesh_networks: Sequence[Network], port: int) -> str:
     """Return a new guests' file, with a link but no guests. Raises CommandError if its network or port is taken."""
     net = guest_link.choose_net(wanted_net, ip_version, mesh_networks)
@@ -247,6 +254,16 @@ def _choose_free_address(link: GuestsLink, guests: Sequence[Guest]) -> Address:
     if address is None:
         raise CommandError(f"{link.address.network} has no free address left; remove another guest first")
     return address
+
+
+def _grant_names_and_exit(guest: Guest, daemon: Daemon, public_host: str, *, has_names: bool, has_exit: bool) -> Guest:
+    """Return the `guest` with the rights that --names and --exit give it. --exit implies --names."""
+    if has_names or has_exit:
+        guest = guest._replace(names=daemon.interface)  # the guest may look up the nodes of this interface's mesh
+    if has_exit:
+        outer_addresses = guest_link.list_outer_addresses(daemon, public_host)  # those that NAT maps to this host
+        guest = guest._replace(has_exit=True, excepted=outer_addresses)
+    return guest
 
 
 def _format_app_settings(guest: Guest, private_key: str, link: GuestsLink, endpoint: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from ipaddress import ip_address
 
@@ -93,10 +93,35 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     configured = daemon.settings
     overlay_net = configured.get("overlay-net", answer.overlay_net)
 
+    contacts = _choose_contacts(answer, configured, overlay_net, at, ask_for_address, can_ask=can_ask)
+    invitation = _make_invitation(answer, configured, overlay_net, contacts)
+    if release is None:
+        _print_token(invitation)
+        _explain_if_private(answer, contacts)
+    else:
+        _explain_if_private(answer, contacts)
+        write_installer(release, encode_token(invitation), sys.stdout.buffer)
+
+
+def _choose_contacts(
+    answer: InvitationData,
+    configured: ConfiguredSettings,
+    overlay_net: Network,
+    at: str,
+    ask_for_address: Callable[[], Contact | None],
+    *,
+    can_ask: bool,
+) -> list[TokenContact]:
+    """Return the token's contacts: this host's public address, if known, then the members in the agent's `answer`, and
+    last the contacts that this node passes on.
+
+    The public address is `at`, the value of --at. Without it, the user may be asked for one.
+    """
     contacts = [TokenContact(contact.name.raw, str(contact.addr)) for contact in answer.contacts]
     inherited = _list_inherited_contacts(answer, configured)  # DNS names and HOST:PORT contacts that this node uses
     public_addr = _parse_address(at, overlay_net)
-    needs_public_addr = public_addr is None and not answer.hidden and not inherited
+    is_reachable = not answer.hidden  # a hidden host is behind NAT or a firewall, and accepts no connections
+    needs_public_addr = public_addr is None and is_reachable and not inherited
     if needs_public_addr and _are_private(contacts) and can_ask:
         show(f"Other nodes reach this host at {contacts[0].address}, which is a private address.")
         public_addr = ask_for_address()
@@ -107,14 +132,7 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
         # A token's contact must have a node name, but we don't know which node is behind this host. Borrow the first
         # contact's name as a placeholder, which `wesher join` ignores.
         contacts.append(TokenContact(contacts[0].name, contact.host, contact.port))
-
-    invitation = _make_invitation(answer, configured, overlay_net, contacts)
-    if release is None:
-        _print_token(invitation)
-        _explain_if_private(answer, contacts)
-    else:
-        _explain_if_private(answer, contacts)
-        write_installer(release, encode_token(invitation), sys.stdout.buffer)
+    return contacts
 
 
 def _explain_if_private(answer: InvitationData, contacts: Sequence[TokenContact]) -> None:

@@ -56,6 +56,7 @@ from wesher.admin.settings.service import settle_trial
 from wesher.cli.options import complete_service
 from wesher.cli.setup.secret import read_secret
 from wesher.cli.terminal import say, show
+from wesher.common.access.ingress import Ingress
 from wesher.common.admission.token import Invitation, decode_token, is_token
 from wesher.common.config.options import describe_value, parse_cluster_key, parse_join, parse_owners
 from wesher.common.host.clock import seconds_since_2020
@@ -277,11 +278,15 @@ def _require_access_rules(service: InstalledService, invitation: Invitation) -> 
 
 
 def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
-    """Carry out the steps at the top of this module, skipping any that this host doesn't need."""
+    """Make this host a node of the `mesh`, skipping any step that an earlier join has completed.
+
+    This command can't start or restart a ManualService. There, it tells the administrator to do so and to repeat the
+    join, and the next run carries on.
+    """
     candidate = _examine_host(service, mesh)
-    is_manual = isinstance(service, ManualService)  # if so, only the administrator can restart the daemon
-    runs_with_foreign_key = candidate.needs_new_key and candidate.status is not None
-    if runs_with_foreign_key and is_manual:
+    is_manual = isinstance(service, ManualService)
+    is_running_in_mesh = candidate.status is not None
+    if is_manual and is_running_in_mesh and candidate.needs_new_key:
         delete_node_key(service)
         name = candidate.name
         show(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
@@ -289,22 +294,26 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
 
     becomes_new_node = candidate.needs_new_key or not candidate.is_same_mesh
     if becomes_new_node:
-        # Discard what belongs to the node that this host used to be: its status, and an earlier token's address range.
-        # If the new token has a range, that overrides the empty value.
-        candidate = replace(candidate, status=None, variables={"WESHER_ADDRESS_RANGE": "", **candidate.variables})
+        candidate = _discard_former_node(candidate)
 
     has_new_contacts = _offers_new_contacts(mesh, candidate)
     has_new_range = False  # whether the token's address range differs from the helper's
     if candidate.signing is not None:  # the token can approve this node
         has_new_range = candidate.signing.is_other_range()
-        # Signing succeeds only if a daemon already runs with the token's settings. With a ManualService, that means
-        # the administrator has started it after an earlier join, and all that remains is to wait for a tunnel.
-        is_signed = candidate.signing.sign(candidate.status)
+        is_signed = candidate.signing.sign(candidate.status)  # False unless a daemon runs with the token's settings
         if is_signed and is_manual:
+            # An earlier join wrote the settings, and the administrator has started the daemon. Only the wait remains.
             _wait_for_tunnel(service, WAIT_S)
             return
 
     _set_up_unless_joined(mesh, candidate, has_new_contacts=has_new_contacts, has_new_range=has_new_range)
+
+
+def _discard_former_node(candidate: _Candidate) -> _Candidate:
+    """Return the `candidate` without the status and the address range of the node that this host used to be."""
+    variables = {"WESHER_ADDRESS_RANGE": ""}  # an empty value removes the range that an earlier token has set
+    variables.update(candidate.variables)  # the new token may have a range of its own
+    return replace(candidate, status=None, variables=variables)
 
 
 def _set_up_unless_joined(mesh: _Mesh, candidate: _Candidate, *, has_new_contacts: bool, has_new_range: bool) -> None:
@@ -406,10 +415,9 @@ def _make_settings_text(candidate: _Candidate) -> str:
 
 
 def _wait_for_running_daemon(candidate: _Candidate) -> bool:
-    """Wait for the running daemon's first tunnel and return True, or return False if it needs a start or restart.
+    """If the running daemon needs no restart, wait for its first tunnel and return True.
 
-    The daemon must run under the right name, and must have found the mesh. There is one exception. This command can't
-    restart a ManualService, so it also waits if such a daemon has saved nodes to try, and is less than WAIT_S old.
+    Return False at once if there is no daemon, if it has another node name, or if it should be restarted.
     """
     status = candidate.status
     if status is None or status.node.name.raw != candidate.name:
@@ -418,9 +426,13 @@ def _wait_for_running_daemon(candidate: _Candidate) -> bool:
     # A daemon that has only just started may need a few more seconds, especially if it has to fall back to TCP.
     wait_s = max(0.0, WAIT_S - status.node.uptime_s)
     has_found_mesh = status.mesh.size != 1  # the size includes this node
-    may_still_find_mesh = wait_s > 0 and bool(candidate.saved_state.nodes)
+
+    # A daemon that hasn't found the mesh is normally restarted. This command can't restart a ManualService, so that
+    # gets the remaining time to try its saved nodes.
     is_manual = isinstance(candidate.service, ManualService)
-    if has_found_mesh or (may_still_find_mesh and is_manual):
+    may_still_find_mesh = wait_s > 0 and bool(candidate.saved_state.nodes)
+    gets_more_time = may_still_find_mesh and is_manual
+    if has_found_mesh or gets_more_time:
         _wait_for_tunnel(candidate.service, wait_s)
         return True
     return False
@@ -450,7 +462,9 @@ def _start_service(mesh: _Mesh, candidate: _Candidate, view: MeshView, settings:
     if candidate.is_same_mesh:
         cluster_keys = None  # the saved ones stay
     else:
-        cluster_keys = merge_record(ClusterKeys.from_key(mesh.cluster_key), key_in_use, seconds_since_2020())
+        # The mesh may have rotated its key since the user got theirs. So add the key that the members use now.
+        keys_from_user = ClusterKeys.from_key(mesh.cluster_key)
+        cluster_keys = merge_record(keys_from_user, key_in_use, seconds_since_2020())
 
     if candidate.needs_new_key:
         delete_node_key(candidate.service)
@@ -509,6 +523,7 @@ def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
 
 def _warn_of_closed_ingress(candidate: _Candidate) -> None:
     """Warn about what this host's own firewall will drop when it arrives through the tunnels."""
+    # Judge by the settings that the service has after the join. An empty value in `candidate.variables` sets nothing.
     new_variables = {variable: text for variable, text in candidate.variables.items() if text}
     settings = Settings({**candidate.service.unit.options.variables, **new_variables})
     ingress = read_configured_ingress(settings)
@@ -521,9 +536,16 @@ def _warn_of_closed_ingress(candidate: _Candidate) -> None:
     if rules:  # gossip needs its port even with allow=none, for which `judge` reports no closed ports
         for text in ingress.find_closed_gossip(settings.parse("cluster-port")):
             warn(text)
+    _warn_of_lost_login(candidate, settings, ingress)
 
-    # Any open connection may be the user's login, from a computer that is a node or will become one. Without
-    # a hosts-suffix, this host's plain name will resolve to its overlay address there, so the next login uses a tunnel.
+
+def _warn_of_lost_login(candidate: _Candidate, settings: Settings, ingress: Ingress) -> None:
+    """Warn about each port that a client is using now, but that the firewall closes to the tunnels.
+
+    Suppose that the user has logged in with `ssh NAME` from another node. After the join, that node resolves NAME to
+    this host's overlay address. The next login then arrives through a tunnel, and the firewall drops it. A hosts-suffix
+    prevents this, because the plain NAME then keeps its old address.
+    """
     ports_in_use = {client.port for client in list_clients()}
     ports_in_use.discard(settings.parse("cluster-port"))
     for port in sorted(ports_in_use):
