@@ -22,7 +22,7 @@ from wesher.common.config.start_options import OptionConflict
 from wesher.common.output.messages import ProblemFound
 from wesher.common.output.screen import progress
 from wesher.common.service.running_helper import find_helper
-from wesher.common.service.systemd import NoUnit, can_run_services, extract_option, is_installed, read_service
+from wesher.common.service.systemd import NoUnit, Service, can_run_services, extract_option, is_installed, read_service
 from wesher.common.wording.advice import update_setup
 
 
@@ -49,11 +49,16 @@ class CheckCommand(GroupedCommand):
         except NoUnit as error:
             raise click.UsageError(str(error), ctx) from None
         _replace_wesher_variables(service.variables)
-        ctx.obj = service
-        # Both hold systemd's properties of a unit. Without a separate helper unit, the service runs the helper itself.
-        helper_properties = service.helper or service.settings
-        update_setup(service=helper_properties["Id"].removesuffix(".service"))
+        ctx.obj = service  # for `_run_check`
+        update_setup(service=_get_helper_unit_name(service))  # so that suggested commands name this unit
         return super().parse_args(ctx, [*service.words, *other_args])
+
+
+def _get_helper_unit_name(service: Service) -> str:
+    """Return the name of the unit that runs the helper. That is the `service` itself, unless the helper has its own."""
+    systemd_properties = service.helper or service.settings
+    unit: str = systemd_properties["Id"]
+    return unit.removesuffix(".service")
 
 
 def _replace_wesher_variables(variables: Mapping[str, str]) -> None:

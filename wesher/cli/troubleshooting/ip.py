@@ -46,8 +46,8 @@ def ip(name: str | None, daemon: Daemon) -> None:
 def _find_address(name: Name, status: NodeStatus | PublicStatus, daemon: Daemon) -> Address:
     """Return a node's overlay address.
 
-    Raises CommandError if the node is unknown, revoked or without an address, or if this node has refused it a tunnel,
-    since it may then be claiming another node's address.
+    Raises CommandError if the node is unknown, is revoked, has no address, or has been refused a tunnel. The address
+    that a refused node claims may belong to another node.
     """
     if name == status.node.name:
         return status.node.overlay_addr
@@ -57,8 +57,9 @@ def _find_address(name: Name, status: NodeStatus | PublicStatus, daemon: Daemon)
     if member is None:
         raise CommandError(str(Fault.NOT_KNOWN(name=name)))
 
-    is_refused = any(refusal.name == name and refusal.peer_reason for refusal in status.refused)
-    if is_refused or member.state == "revoked" or member.overlay_addr is None:
+    # A refusal has a `peer_reason` if it concerns the tunnel, rather than just the node's line in the hosts file.
+    is_tunnel_refused = any(refusal.name == name and refusal.peer_reason for refusal in status.refused)
+    if is_tunnel_refused or member.state == "revoked" or member.overlay_addr is None:
         hint = f"to see why, run: sudo wesher why {name.argument}"
         raise CommandError(adapt_commands(f"this node has no tunnel to {name}; {hint}"))
     return member.overlay_addr

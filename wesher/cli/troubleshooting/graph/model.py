@@ -95,10 +95,22 @@ class Graph:
         )
 
     def find_partitions(self) -> list[set[Name]]:
-        """Return the groups of nodes that are linked, directly or through others. Two nodes are linked if either sees
-        the other.
+        """Return each group of two or more linked nodes, followed by one set of all the nodes that have no link.
 
-        The last group is special: it collects all the nodes that have no link at all, and may be empty."""
+        That last set is always there, even if it is empty."""
+        partitions = []
+        isolated: set[Name] = set()
+        for group in self._group_linked_nodes().values():  # a group comes up once for each of its nodes
+            if len(group) == 1:
+                isolated |= group
+            elif group not in partitions:
+                partitions.append(group)
+        return [*partitions, isolated]
+
+    def _group_linked_nodes(self) -> dict[Name, set[Name]]:
+        """Map each node to its group: itself and the nodes that are linked to it, directly or through others.
+
+        Two nodes are linked if either sees the other."""
         group_by_name = {name: {name} for name in self.names}
         for pair in self.pairs():
             is_linked = pair.first_sees_second or pair.second_sees_first
@@ -106,15 +118,7 @@ class Graph:
                 merged = group_by_name[pair.first] | group_by_name[pair.second]
                 for name in merged:
                     group_by_name[name] = merged
-
-        partitions = []
-        isolated: set[Name] = set()
-        for group in group_by_name.values():
-            if len(group) == 1:
-                isolated |= group
-            elif group not in partitions:
-                partitions.append(group)
-        return [*partitions, isolated]
+        return group_by_name
 
     def get_reported_state(self, name: Name, column: int) -> str | None:
         """Return the state in which `name`, a key of `views`, sees the node `names[column]`, or None."""
