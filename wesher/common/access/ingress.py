@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Annotated, Final, Literal, NamedTuple
 
+from privhelper.options import AccessRule
 from wesher.common.access.rules import ALL_PORTS, Ports, Rules, intersect_ports, is_wide_open, subtract_ports
 from wesher.common.config.options import NOBODY, join_ports, parse_interface
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
@@ -96,6 +97,10 @@ class Firewall:
         return _WORDINGS[self.manager].name
 
     @property
+    def drops_most_tcp_ports(self) -> bool:
+        return _is_majority(self.tcp)
+
+    @property
     def closed_ports(self) -> Ports:
         """The ports that count as closed for an access rule, which names no protocol.
 
@@ -136,9 +141,9 @@ class Ingress:
         if self.drops_replies:
             yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
 
-        # The rules that admit someone to this host itself, rather than to a subnet behind it.
-        host_rules = [rule for rule in (*rules, *asserted) if rule != NOBODY and rule.destination is None]
-        if rules and not host_rules:  # no node is meant to reach this host
+        is_filtering = bool(rules)  # a node without rules admits everyone
+        host_rules = [rule for rule in (*rules, *asserted) if _opens_this_host(rule)]
+        if is_filtering and not host_rules:  # no node is meant to reach this host
             return
         if not self.is_readable:
             yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
@@ -147,7 +152,7 @@ class Ingress:
         for diagnosis in self.find_closed_to_guests(rules_in_force):
             yield Severity.WARNING, str(diagnosis)
 
-        allows_only_named_ports = bool(rules) and all(rule.ports for rule in host_rules)
+        allows_only_named_ports = is_filtering and all(rule.ports for rule in host_rules)
         for firewall in self.firewalls:
             fix = self.explain_opening(firewall, rules_in_force)
             closed_ports = _find_closed_named_ports(firewall, host_rules)
@@ -157,7 +162,7 @@ class Ingress:
                 ports = _describe(closed_ports)
                 diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
                 yield Severity.WARNING, str(diagnosis)
-            elif _is_majority(firewall.tcp) and not allows_only_named_ports:  # it drops most TCP ports
+            elif firewall.drops_most_tcp_ports and not allows_only_named_ports:
                 ports = self._describe_open_ports(firewall)
                 diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
                 yield Severity.NOTE, str(diagnosis)
@@ -222,6 +227,11 @@ class Ingress:
             chain=firewall.chain,
             zone=firewall.zone,
         )
+
+
+def _opens_this_host(rule: AccessRule) -> bool:
+    """Return whether the `rule` admits someone to this host itself, rather than only to a subnet behind it."""
+    return rule != NOBODY and rule.destination is None
 
 
 def _find_closed_named_ports(firewall: Firewall, rules: Rules) -> Ports:

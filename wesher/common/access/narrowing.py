@@ -86,12 +86,15 @@ def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[An
         return {}
 
     usable_rules = [rule for rule in common_rules if rule.destination is None or _is_routed(rule.destination, routes)]
-    starts_filtering = not present_rules
+    starts_filtering = not present_rules  # a node without rules admits everyone
     loses_subnet = len(usable_rules) < len(common_rules)
-    # Change `allow` only if that takes some access away.
-    if starts_filtering or loses_subnet or _allows_more(present_rules, than=common_rules):
-        return {SETTABLE["allow"].env_var: describe_value(tuple(usable_rules)) or NO_RULES}
-    return {}
+    takes_access_away = starts_filtering or loses_subnet or _allows_more(present_rules, than=common_rules)
+    if not takes_access_away:
+        return {}
+
+    # If no rule remains, write "none", which admits nobody. An empty value would turn filtering off.
+    new_value = describe_value(tuple(usable_rules)) or NO_RULES
+    return {SETTABLE["allow"].env_var: new_value}
 
 
 def _allows_more(rules: Rules, *, than: Rules) -> bool:
@@ -148,27 +151,28 @@ def _restrict_rule(rule: AccessRule, limits: Rules) -> Iterator[AccessRule]:
 
 
 def _intersect_pair(first: AccessRule, second: AccessRule) -> Iterator[AccessRule]:
-    """Yield the rule for what both rules allow, if there is anything.
-
-    If two name patterns overlap, one contains the other, so their intersection is the narrower one. The same goes for
-    two networks.
-    """
+    """Yield the rule for what both rules allow, if there is anything."""
+    # If two name patterns overlap, one contains the other. So keep each pattern that the other rule covers.
     names = [name for name in first.names if matches_name(second.names, name)]
     names += [name for name in second.names if matches_name(first.names, name) and name not in names]
     if not names:
         return
 
-    ports = first.ports or second.ports  # a rule without ports allows them all
     if first.ports and second.ports:
         ports = intersect_ports(first.ports, second.ports)
         if not ports:
             return
+    else:
+        ports = first.ports or second.ports  # a rule without ports allows them all
 
-    destination = first.destination or second.destination
+    destination: Network | None
     if first.destination and second.destination:
         if not first.destination.overlaps(second.destination):
             return
+        # Here too, one contains the other. Keep the smaller network, which has the longer prefix.
         destination = max(first.destination, second.destination, key=lambda network: network.prefixlen)
+    else:
+        destination = first.destination or second.destination  # a rule without a destination allows them all
     yield AccessRule("+".join(names), ports, destination)
 
 
