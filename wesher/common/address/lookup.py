@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from ipaddress import ip_address
+from typing import Final
 
 from privhelper.addressing import Address
 from wesher.common.address.bind import encode_address, find_vpn_interfaces, list_usable_addresses
@@ -18,16 +19,21 @@ from wesher.common.host.addresses import (
 from wesher.common.state.saved_state import SavedNode, SavedState
 from wesher.common.wire.endpoint import Endpoint, is_private, make_endpoint
 
+_ANY_PORT: Final = 0  # for an endpoint of which only the address matters
+
 
 def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: SavedState) -> tuple[bytes, str] | None:
     """Return the address to advertise and the reason for it, or None if the choice depends on the members.
 
-    An address that the user has set comes with an empty reason. Otherwise the last run's address is kept if the host
-    still has it: members know this node by it, and Go 0.2.6 refuses a new one for a minute, even after a leave."""
-    if config.is_address_fixed:
+    Unless the user has set an address, keep that of the last run while it is usable. The members know this node by it,
+    and Go 0.2.6 refuses a new one for a minute, even after a leave."""
+    if config.is_address_fixed:  # the user has set it, so it needs no reason
         return config.advertised_addr, ""
+
+    # A state file from the Go wesher has a metadata format, but doesn't record this node's address. The Go wesher
+    # chose that address by the same rules as `config`, so assume that the two are equal.
     is_go_state = saved.local_node is None and bool(saved.meta_format)
-    if is_go_state:  # the Go wesher chose its address by the same rules as `config`
+    if is_go_state:
         return config.advertised_addr, "the Go wesher advertised this address"
     if saved.local_node is None or not saved.local_node.gossip_addr:
         return None
@@ -36,8 +42,9 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
 
     # Ask whether the last address is still usable. Claiming that it is reached, and passing no members, leaves
     # `find_better_address` no other reason to replace it.
-    current = CurrentAddress(make_endpoint(last_address, 0).ip, is_reached=True)
-    if find_better_address(config, interfaces, current, live=(), remembered=()) is not None:
+    current = CurrentAddress(make_endpoint(last_address, _ANY_PORT).ip, is_reached=True)
+    replacement = find_better_address(config, interfaces, current, live=(), remembered=())
+    if replacement is not None:
         return None
     return last_address, "the other nodes know this address"
 
@@ -49,7 +56,7 @@ def choose_advertised_address(
 
     That is the address from which this host sends to the contacts, or else to the saved members. If it is no better
     than the address in `config`, return the latter with an empty reason."""
-    guess = CurrentAddress(make_endpoint(config.advertised_addr, 0).ip)
+    guess = CurrentAddress(make_endpoint(config.advertised_addr, _ANY_PORT).ip)
     nodes = saved.nodes
     if saved.local_node is not None and saved.local_node.translated_addr:
         # In the last run, the members reached this node at a public address that NAT translated. The node still answers
@@ -89,7 +96,7 @@ def find_better_address(
             return None
 
     host = _describe_host(usable, find_vpn_interfaces(host_addresses), default_sources)
-    remembered_endpoints = [make_endpoint(ip_address(node.gossip_addr).packed, 0) for node in remembered]
+    remembered_endpoints = [make_endpoint(ip_address(node.gossip_addr).packed, _ANY_PORT) for node in remembered]
     is_held = any(entry.address == advertised for entry in host_addresses)
     better = choose_address(current, host, live, remembered_endpoints, is_held=is_held)
     return None if better == advertised else better
