@@ -117,7 +117,17 @@ def is_valid_peer_name(name: str) -> bool:
 
 
 def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token | None:
-    """Decode a statement without checking its signature. Return None if it is invalid or of an unknown kind."""
+    """Decode a statement without checking its signature. Return None if it is invalid or of an unknown kind.
+
+    The first byte is the kind, and the body follows:
+
+        REVOCATION        public key
+        TOKEN             name length | name | public key | prefix length | network address
+        EXPIRING_TOKEN    name length | name | public key | prefix length | network address | expiry
+        CERTIFICATE       name length | name | public key | gossip key | overlay address
+
+    A token's name is the start of the node names that it admits.
+    """
     kind = signed.statement[:1]
     body = signed.statement[1:]
     if kind == REVOCATION and len(body) == _KEY_BYTES:
@@ -125,30 +135,32 @@ def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token 
     if not body:
         return None
 
-    # Certificates and tokens start alike: the length of a name (or a token's prefix), that name, and a public key.
-    name_end = 1 + body[0]
+    name_length = body[0]
+    name_end = 1 + name_length
     key_end = name_end + _KEY_BYTES
     name = body[1:name_end].decode("latin-1")
     public_key = body[name_end:key_end]
-    tail = body[key_end:]
+    tail = body[key_end:]  # the fields after the public key, which depend on the kind
     if not is_valid_peer_name(name):
         return None
 
     with suppress(ValueError):  # not an address, or not the first of a network
-        if kind == TOKEN and tail:  # the tail is: prefix length | network address
+        if kind == TOKEN and tail:
             prefix_length = tail[0]
             address = tail[1:]
             return Token(public_key, name, ip_network((address, prefix_length)))
 
-        if kind == EXPIRING_TOKEN and len(tail) > EXPIRY_SIZE:  # prefix length | network address | expiry
+        if kind == EXPIRING_TOKEN and len(tail) > EXPIRY_SIZE:
             expires_at = int.from_bytes(tail[-EXPIRY_SIZE:])
-            if expires_at:
+            if expires_at:  # 0 would mean never, which is invalid for this kind
                 prefix_length = tail[0]
                 address = tail[1:-EXPIRY_SIZE]
                 return Token(public_key, name, ip_network((address, prefix_length)), expires_at)
 
-        if kind == CERTIFICATE:  # gossip key | overlay address
-            return Certificate((signed,), name, public_key, tail[:_KEY_BYTES], ip_address(tail[_KEY_BYTES:]))
+        if kind == CERTIFICATE:
+            gossip_key = tail[:_KEY_BYTES]
+            overlay_addr = ip_address(tail[_KEY_BYTES:])
+            return Certificate((signed,), name, public_key, gossip_key, overlay_addr)
     return None
 
 
