@@ -56,12 +56,14 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
     """Write the recorded names to the hosts file as the helper would, and return whether any was missing. Raises
     OSError.
 
-    Names whose addresses aren't blocked are left out, because packets for those would be sent unencrypted.
+    An address is *blocked* if a route stops its packets while it has no tunnel. The names of other addresses are left
+    out, because packets for those would be sent unencrypted.
     """
     with closing(open_rtnetlink()) as routing:
         blocked = read_blocked(routing, pinned.interface)
         own_addresses = _list_own_addresses(routing, pinned.interface)
 
+    # This node's own name isn't in the record. It gets a line too, if one of the interface's addresses is blocked.
     own_address = _find_first_blocked(own_addresses, blocked)
 
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -104,20 +106,24 @@ def _find_next_links(routing: Netlink, address: Address) -> list[int]:
 def erase_from_record(key_dir: str, interface: str, address: Address) -> bool:
     """Blank the line for `address` in the helper's record of names, and return whether there was one. Raises OSError.
 
-    The directory belongs to the helper's user, who must not be able to make root write to another file.
+    Every line of the record is NAMES_LINE_BYTES long, and starts with an address.
     """
     path = locate_names_record(key_dir, interface)
-    with suppress(FileNotFoundError), open(path, "r+b", 0, opener=open_regular_file) as file:
+    blank_line = b" " * (NAMES_LINE_BYTES - 1)  # the newline stays
+
+    # The helper's user owns the directory, and could plant a link there to make root write to another file.
+    # `open_regular_file` refuses links.
+    with suppress(FileNotFoundError), open(path, "r+b", buffering=0, opener=open_regular_file) as file:
         info = os.fstat(file.fileno())
         content = os.pread(file.fileno(), min(info.st_size, MAX_LINES * NAMES_LINE_BYTES), 0)
 
         prefix = f"{address} ".encode("ascii")
         line_offsets = range(0, len(content), NAMES_LINE_BYTES)
-        offsets = [offset for offset in line_offsets if content.startswith(prefix, offset)]
-        for offset in offsets:
-            os.pwrite(file.fileno(), b" " * (NAMES_LINE_BYTES - 1), offset)
+        matching_offsets = [offset for offset in line_offsets if content.startswith(prefix, offset)]
+        for offset in matching_offsets:
+            os.pwrite(file.fileno(), blank_line, offset)
         os.fdatasync(file.fileno())
-        return bool(offsets)
+        return bool(matching_offsets)
     return False
 
 

@@ -258,7 +258,7 @@ def _is_go_wesher_running(proc_directory: str) -> bool:
 
 def find_route_interface(address: Address) -> str:
     """Return the interface through which packets for `address` leave, or "" if there is no route. Raises OSError."""
-    header = ROUTE.pack(FAMILY[address.version], address.max_prefixlen, *bytes(6), 0)
+    header = _encode_query(FAMILY[address.version], prefix_length=address.max_prefixlen)
     with closing(open_rtnetlink()) as routing:
         route = routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed))
     if route is None:
@@ -277,8 +277,8 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
         return []
     family = FAMILY[overlay_addrs[0].version]
     prefix_length = overlay_addrs[0].max_prefixlen
-    route_query = ROUTE.pack(family, prefix_length, 0, 0, 0, 0, 0, 0, _WITH_TABLE)
-    rule_query = ROUTE.pack(family, 0, 0, 0, 0, 0, 0, 0, 0)  # all the rules of this IP version
+    route_query = _encode_query(family, prefix_length=prefix_length, flags=_WITH_TABLE)
+    rule_query = _encode_query(family)  # all the rules of this IP version
 
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
@@ -287,10 +287,18 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
     if link is None:
         return []
 
-    tables = _find_diverting_tables(routes, link.index)
-    priorities = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
+    # A rule diverts packets if it selects a routing table that sends them to another interface.
+    diverting_tables = _find_diverting_tables(routes, link.index)
+    diverting_rules = [rule for rule in rules if rule.get(RTA_TABLE) in diverting_tables]
+    priorities = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in diverting_rules}
+
     # Priority 0 is the kernel's own rule for local addresses, and RULE_PRIORITY is the helper's.
     return sorted(priority for priority in priorities if 0 < priority < RULE_PRIORITY)
+
+
+def _encode_query(family: int, *, prefix_length: int = 0, flags: int = 0) -> bytes:
+    """Return the header of a request for routes or rules. Its other fields are zero, which means unspecified."""
+    return ROUTE.pack(family, prefix_length, 0, 0, 0, 0, 0, 0, flags)
 
 
 def _find_diverting_tables(routes: Sequence[bytes | None], link_index: int) -> set[bytes | None]:

@@ -62,16 +62,19 @@ def take_over_userspace_link(
 ) -> WireGuardLink:
     """Return wireguard-go's link, ready for use. Raises OSError.
 
-    If the previous helper has left it with the right key and port, its tunnels are working, so nothing is changed.
-    Otherwise it is emptied, given its key and port, and brought up.
+    If an earlier run has set the link up with the right key and port, its tunnels are working, so nothing is changed.
+    Otherwise the link is emptied, given its key and port, and brought up.
     """
     current_port, current_key = read_userspace_device(uapi, pinned)
-    # Without a node key, any key will do.
-    has_right_key = bool(current_key) if node_key is None else current_key == node_key
+    has_right_port = current_port == pinned.wireguard_port
+    has_right_key = current_key == node_key
+    if node_key is None:  # any key will do
+        has_right_key = bool(current_key)
 
     with _convert_errors_and_mute_log(pinned.interface), IPRoute() as routing:
         (link,) = routing.link("get", ifname=pinned.interface)
-        if has_right_key and current_port == pinned.wireguard_port and link.get_attr("IFLA_IFALIAS") == ALIAS:
+        is_set_up = link.get_attr("IFLA_IFALIAS") == ALIAS  # `configure_link` gives it that alias
+        if is_set_up and has_right_key and has_right_port:
             public = bytes(PrivateKey(current_key).public_key)
             return WireGuardLink(Backend.USERSPACE, link["index"], public, uapi=uapi, keep=keep)
 

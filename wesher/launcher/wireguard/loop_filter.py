@@ -71,18 +71,30 @@ def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
 
 
 def _compile(pinned: Pinned) -> list[bytes]:
-    """Return the filter's BPF program. It covers every address that the node can move to after an address conflict."""
+    """Return the BPF program that drops UDP from WireGuard's port to WireGuard's port at this node's overlay address.
+
+    It covers every address that the node can move to after an address conflict.
+    """
     protocol_at, destination_at, ports_at = _OFFSETS[pinned.overlay_net.version]
     own_addresses = {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}
 
+    drop = encode_return(_TC_ACT_SHOT)
+    let_pass = encode_return(_TC_ACT_UNSPEC)
+
     drop_if_ours = []
     for address in own_addresses:
-        is_destination = []
-        for offset in range(0, len(address.packed), 4):  # BPF compares four bytes at a time
-            word = int.from_bytes(address.packed[offset : offset + 4], "big")
-            is_destination.append(Field(LOAD_WORD, destination_at + offset, word))
-        drop_if_ours += encode_if_all(is_destination, [encode_return(_TC_ACT_SHOT)], _SKF_NET_OFF)
+        is_destination = _match_bytes(address.packed, packet_offset=destination_at)
+        drop_if_ours += encode_if_all(is_destination, [drop], _SKF_NET_OFF)
 
     both_ports = pinned.wireguard_port << 16 | pinned.wireguard_port  # source and destination
     is_wireguard = [Field(LOAD_BYTE, protocol_at, socket.IPPROTO_UDP), Field(LOAD_WORD, ports_at, both_ports)]
-    return [*encode_if_all(is_wireguard, drop_if_ours, _SKF_NET_OFF), encode_return(_TC_ACT_UNSPEC)]
+    return [*encode_if_all(is_wireguard, drop_if_ours, _SKF_NET_OFF), let_pass]
+
+
+def _match_bytes(expected: bytes, *, packet_offset: int) -> list[Field]:
+    """Return the comparisons that all hold if a packet has the `expected` bytes at `packet_offset`."""
+    comparisons = []
+    for offset in range(0, len(expected), 4):  # BPF compares four bytes at a time
+        word = int.from_bytes(expected[offset : offset + 4], "big")
+        comparisons.append(Field(LOAD_WORD, packet_offset + offset, word))
+    return comparisons

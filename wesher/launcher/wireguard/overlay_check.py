@@ -65,14 +65,16 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
 
 
 def _must_move(pinned: Pinned, surroundings: Surroundings, host_networks: Sequence[Network]) -> bool:
-    """Return whether one of `host_networks` keeps this node from using its first address, so that it must take one of
-    its others. Raises OverlayConflict if it must, but none of those is usable."""
+    """Return whether this node must move to another overlay address, because its first choice lies in one of the
+    `host_networks`. Raises OverlayConflict if there is no usable address to move to."""
     first_address = own_address(pinned, 0)
     covering = [network for network in host_networks if first_address in network]
     usable_addresses = possible_addresses(pinned, surroundings)
     if not covering:
         return False
-    if first_address in usable_addresses:  # an address in a network from DHCP or a router is usable as a last resort
+
+    # The address can still be usable: if the node has no better one, it may use one in a network from DHCP or a router.
+    if first_address in usable_addresses:
         return False
     if usable_addresses:  # the node can move to one of these
         return True
