@@ -174,7 +174,8 @@ def bind(
     The IPv4 wildcard covers IPv6 too, if the host has it. `restored_sockets`, the pair from an earlier run, is reused
     if it is bound the same way, and closed otherwise.
     """
-    if address == IPv4Address(0) and socket.has_dualstack_ipv6():
+    is_ipv4_wildcard = address == IPv4Address(0)
+    if is_ipv4_wildcard and socket.has_dualstack_ipv6():
         address = IPv6Address(0)
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
 
@@ -190,6 +191,7 @@ def bind(
         udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         tcp = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
 
+    # Reused sockets are bound already, but otherwise get the same setup as new ones.
     try:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if not is_reused:
@@ -197,7 +199,7 @@ def bind(
             _bind_new_socket(tcp, family, address, port)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)  # to discover nodes on the local link
-        _check_is_local(address)
+        _check_is_local(address)  # with ip_nonlocal_bind, even another host's address can be bound
         _set_address_options(udp, family)
         tcp.listen(128)
     except OSError:

@@ -98,6 +98,11 @@ class Egress:
     def cluster_port(self) -> int:
         return self.destinations[0].port
 
+    @property
+    def other_destinations(self) -> Sequence[Destination]:
+        """The destinations besides the cluster port."""
+        return self.destinations[1:]
+
 
 def name_table(name: str) -> str:
     """Return the name of the table for an interface or a unit. Its trailing space has the same purpose as in
@@ -256,16 +261,18 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     refuse = nft.leave_chain()  # unmarked, so a later chain drops it
     is_udp = nft.match_protocol(IPPROTO_UDP)
     loopback = ip_network(LOOPBACK)
-    destinations = egress.destinations[1:]  # the first is the cluster port
+    destinations = egress.other_destinations
     local = [destination for destination in destinations if _may_be_on_this_host(destination)]
     remote = [destination for destination in destinations if destination not in local]
 
     # What the agent may reach even on this host.
-    opens_no_connection = nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN)
+    opens_no_connection = nft.match_other_tcp_flags(mask=_TCP_SYN | _TCP_ACK, flags=_TCP_SYN)  # all but a bare SYN
     yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
-    # This rule only records a caller, and has no verdict. The agent passes relayed packets to WireGuard on loopback
-    # from a socket of its own. That socket becomes a caller, so that WireGuard can answer it.
+
+    # A *carrier* is a socket of the agent that passes relayed packets to WireGuard on loopback. This rule has no
+    # verdict: it records the carrier as a caller, so that WireGuard can answer it.
     yield _record_carrier(egress)
+
     for port in (egress.cluster_port, DNS_PORT):
         yield nft.match_field(nft.DESTINATION_PORT, port) + permit
     for port in (egress.wireguard_port, DISCARD_PORT):
