@@ -119,8 +119,8 @@ class Sources(NamedTuple):
         return cls(word, patterns, guests)
 
     def list_notes(self, inventory: Inventory) -> Iterator[str]:
-        """Yield what the table can't show about each serving node's guests: their expiry, their exit, and that the
-        node can pose as them."""
+        """Yield the notes about guests that follow the table. For each node that serves guests, they say when those
+        expire, which of them use it as their exit node, and that root on it can pose as them."""
         serving_nodes = list(inventory.guest_nets)
         serving_nodes += [served.via for served in self.guests]
         for via in dict.fromkeys(serving_nodes):
@@ -135,8 +135,10 @@ class Sources(NamedTuple):
                     "these guests in too."
                 )
 
-            is_source_with_guests = matches(self.patterns, via) and inventory.list_guests_of(via)
-            if guests or is_source_with_guests:
+            # The last note matters if --from selects one of the node's guests, or the serving node itself.
+            is_node_selected = matches(self.patterns, via)
+            is_selected_and_serving = is_node_selected and bool(inventory.list_guests_of(via))
+            if guests or is_selected_and_serving:
                 yield f"Root on {via} can pose as any guest that it serves."
 
 
@@ -253,14 +255,8 @@ class _Report:
         }
 
     def show(self, targets: Sequence[Target]) -> None:
-        """Print the sentences, the table, the members without a login, and the notes about guests."""
-        sentences = list(self._answers)
-        is_all_closed = not self._permissions and not self.failures
-        has_nothing_to_show = is_all_closed and not sentences
-        if self.sources.is_filtered and targets and has_nothing_to_show:
-            labels = abbreviate_list([target.label for target in targets])
-            sentences.append(f"No port of {labels} is open to {self.sources.word}.")
-
+        """Print a summary, the table of permissions, the members without a login, and the notes about guests."""
+        sentences = self._summarize(targets)
         rows = [permission.row for permission in self._permissions]
         table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), rows)
         if sentences and rows:
@@ -270,6 +266,18 @@ class _Report:
         notes = list(self.sources.list_notes(self.inventory))
         if notes:
             terminal.show("", *notes)
+
+    def _summarize(self, targets: Sequence[Target]) -> list[str]:
+        """Return a sentence for each port that the user has asked about. If there are none, and the devices in --from
+        can reach none of the `targets`, return a sentence that says so."""
+        if self._answers:
+            return list(self._answers)
+
+        is_all_closed = not self._permissions and not self.failures  # a node that has failed may have open ports
+        if self.sources.is_filtered and targets and is_all_closed:
+            labels = abbreviate_list([target.label for target in targets])
+            return [f"No port of {labels} is open to {self.sources.word}."]
+        return []
 
 
 def _is_wesher_port(port: int, facts: Mapping[str, Facts]) -> bool:
@@ -354,7 +362,8 @@ def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     # Two settings besides the rules decide who is admitted. If `unsigned` differs from the file, a stranger may be able
     # to use a name in the rules. If `accept-routes` differs, a stranger may be able to use a guest's address.
     has_relevant_drift = any(setting in finding.drift for setting in ("allow", "unsigned", "accept-routes"))
-    follows_file = not finding.silence and not has_relevant_drift  # `silence` says why it has no usable report
+    has_reported = finding.silence is None
+    follows_file = has_reported and not has_relevant_drift
     is_wide_open = finding.verdict is Verdict.WIDE_OPEN
     are_rules_known = follows_file or is_wide_open
     if not are_rules_known:
@@ -366,10 +375,12 @@ def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     else:
         rules = file.select_rules(member.name.raw)
 
-    if rules and "guests" in finding.drift:  # this drift means that it has the file's rules, but knows no guest
+    # For a member with rules, "guests" is only in the drift if its digest is that of the rules without any guest.
+    knows_no_guests = bool(rules) and "guests" in finding.drift
+    if knows_no_guests:
         return Exposure(rules, member.subnets)
 
-    # A member with rules has the file's guests, as its digest has shown. One that is wide open may know any guest.
+    # Take the file's guests that the rules admit. A wide-open member has no rules, and so admits all of them.
     guests = list_admitted(rules, file.inventory.guest_addresses)
     return Exposure(rules, member.subnets, tuple(guests))
 
@@ -387,10 +398,11 @@ def _list_everyone(nodes: Mapping[str, Running]) -> list[Member]:
 
 
 def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member], everyone: Sequence[Member]) -> Target:
-    """Return the target for one member without a login, or for a `group` of a token's nodes."""
+    """Return the target for a `group` of members without a login: a single one, or several that a token admitted."""
     names = [member.name for member in group]
     shown_label = label
-    if group[0].token:
+    is_admitted_by_token = bool(group[0].token)
+    if is_admitted_by_token:  # the label is the token's pattern, such as web*, so add some of the names
         shown_label += f" ({abbreviate_list(names, 3)})"
 
     if len(group) == 1:  # a node is not its own peer
@@ -399,13 +411,15 @@ def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member],
         peers = everyone
 
     guest_names: dict[Address, str] = {guest.address: guest.name for guest in exposure.guests}
+    # `unfiltered` is for the subnets that a node accepts, which aren't known for these members.
+    known_guests = KnownGuests(node=label, names=guest_names, unfiltered=())
     return Target(
         label=shown_label,
         exposure=exposure,
         addresses=[ip_network(member.address) for member in group if member.address],
         peers=peers,
         names=[name.raw for name in names],
-        guests=KnownGuests(label, guest_names, unfiltered=()),
+        guests=known_guests,
     )
 
 
