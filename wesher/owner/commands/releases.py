@@ -139,7 +139,7 @@ def _check_is_signed(path: Path, content: bytes, publisher: str) -> None:
 
 
 def _read_checksums(directory: Path, publisher: str) -> list[str]:
-    """Return the lines of SHA256SUMS. Raises CommandError if it is missing, or not signed by the publisher."""
+    """Return the lines of SHA256SUMS. Raises CommandError if it is missing, or not signed by the key `publisher`."""
     sums = directory / "SHA256SUMS"
     signature = directory / "SHA256SUMS.sig"
     if not (sums.exists() and signature.exists()):
@@ -148,9 +148,12 @@ def _read_checksums(directory: Path, publisher: str) -> list[str]:
         )
 
     content = sums.read_bytes()
-    with NamedTemporaryFile("w") as signers:
-        print("publisher", publisher, file=signers, flush=True)
-        options = ["-f", signers.name, "-I", "publisher", "-n", "wesher-release", "-s", str(signature.absolute())]
+    # ssh-keygen looks up the signer's key in a file, whose lines each have an identity of our choice and a public key.
+    identity = "publisher"
+    namespace = "wesher-release"  # a signature that the publisher has made for another purpose doesn't count
+    with NamedTemporaryFile("w") as allowed_signers:
+        print(identity, publisher, file=allowed_signers, flush=True)
+        options = ["-f", allowed_signers.name, "-I", identity, "-n", namespace, "-s", str(signature.absolute())]
         verification = exchange(["ssh-keygen", "-Y", "verify", *options], content)
         if verification.status != 0:
             raise CommandError(f"{sums} is not signed by the publisher in the mesh file; don't install these files")

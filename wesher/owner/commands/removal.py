@@ -87,10 +87,11 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     inventory = _read_inventory_for_revoking(project)
     targets = _sort_out(project, inventory, words)
 
-    # Ask about a changed group before any login, since it decides which hosts to stay away from.
-    regrouped = _list_regrouped(project, inventory, words)
-    if regrouped:
-        Consent(yes=yes, regrouped=regrouped).require("Lock out the present ones, and only those?")
+    # If a group among the words has changed since the user's review, have them confirm its present members. Do that
+    # before any login, because those members are the hosts that we must not log in to.
+    changed_groups = _list_changed_groups(project, inventory, words)
+    if changed_groups:
+        Consent(yes=yes, regrouped=changed_groups).require("Lock out the present ones, and only those?")
 
     with project.open_session() as session:
         revocation = _Revocation(project, session, inventory, targets, cut_off)
@@ -152,7 +153,7 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     note = f"This also updates {project.path}"
     if guests:
         note += ", and the settings of the nodes that admit these guests"
-    consent = Consent(yes=yes, regrouped=_list_regrouped(project, inventory, words), note=f"{note}.")
+    consent = Consent(yes=yes, regrouped=_list_changed_groups(project, inventory, words), note=f"{note}.")
 
     leaving_logins = {name: login for name, login in list_logins(inventory).items() if name in targets.node_words}
     with project.open_session() as session:
@@ -231,7 +232,7 @@ def _list_reviewed_patterns(project: Project, groups: Iterable[str]) -> list[str
     return patterns
 
 
-def _list_regrouped(project: Project, inventory: Inventory, words: Sequence[str]) -> list[tuple[str, str, str]]:
+def _list_changed_groups(project: Project, inventory: Inventory, words: Sequence[str]) -> list[tuple[str, str, str]]:
     """Return a row for each group among the `words` that stands for other devices than the user has reviewed."""
     groups = [word for word in words if word.startswith("@")]
     if not groups:
@@ -262,7 +263,8 @@ def _retire_node(project: Project, session: Session, inventory: Inventory, name:
         leave = partial(Host.run_ok, words=["wesher", "leave"], timeout_s=30)
         has_left = name in session.each("leaving the mesh", leave, [name])
     if not has_left and not inventory.owners:
-        _forget(session, inventory, name)
+        # A mesh without owners has no revocations, so another node has to drop this one from the member list.
+        _have_mesh_forget(session, inventory, name)
 
     project.edit(partial(Editor.drop_node, name=name))
     project.point_out_mentions(name)
@@ -290,8 +292,10 @@ def _tidy_up(
     """Take revoked guests out of the settings of the nodes that admitted them.
 
     `is_final` means that the serving nodes have confirmed the revocation. Until then, the guests stay in the file's
-    groups, so that the command can be repeated. The user has already agreed to the changes between the files `before`
-    and `expected`, and is only asked if the nodes would change in other ways too.
+    groups, so that the command can be repeated.
+
+    The user has already agreed to the changes between the files `before` and `expected`. We ask again if the nodes
+    would change in other ways too, or if `expected` is None, which means that the new file couldn't be predicted.
     """
     with terminal.noting(_TIDY_UP_HINT):
         if is_final:
@@ -311,7 +315,7 @@ def _tidy_up(
     terminal.show(f"No node admits {names} any more. Delete any rules that are now unused.")
 
 
-def _forget(session: Session, inventory: Inventory, name: str) -> None:
+def _have_mesh_forget(session: Session, inventory: Inventory, name: str) -> None:
     """Run `wesher forget NAME` on one node after another, until it works. Raises CommandError if it never does."""
     other_logins = {node: login for node, login in list_logins(inventory).items() if node != name}
     session.log_in(other_logins, any_will_do=True)
@@ -388,21 +392,27 @@ class _Revocation:
         If a node's agent fails, or the node is being removed, we only get what root can read without the agent.
         """
         session = self.session
-        # So far, `remove` has logged in to just the leaving nodes, and `revoke` to none.
-        leaving = list(session.hosts)
+        # Under `remove`, the session starts out with the nodes that are being removed. Under `revoke`, it is empty.
+        leaving_nodes = list(session.hosts)
+
         session.log_in(logins, any_will_do=True)
-        facts = session.each("reading its state", _read_facts, logins)
-        facts |= session.survey_failed(logins)
+        facts = self._collect_facts(logins)
 
-        # The session has skipped any login that may pass through a stolen host. Let the user allow those without which
-        # the revocation can't be completed.
-        risky_logins = session.ask_for_left_out(self._list_nodes_worth_risky_login(facts), any_will_do=True)
-        facts |= session.each("reading its state", _read_facts, risky_logins)
-        facts |= session.survey_failed(risky_logins)
+        # `log_in` has skipped any login that may pass through a stolen host. If the revocation can't be completed
+        # without such a node, offer to log in to it anyway.
+        essential_nodes = self._list_nodes_worth_risky_login(facts)
+        newly_reached = session.ask_for_left_out(essential_nodes, any_will_do=True)
+        facts |= self._collect_facts(newly_reached)
 
-        reached_leaving = [name for name in leaving if session.hosts[name].is_logged_in]
+        reached_leaving = [name for name in leaving_nodes if session.hosts[name].is_logged_in]
         leaving_facts, _ = session.try_each(read_roots_facts, reached_leaving)
         return leaving_facts | facts
+
+    def _collect_facts(self, names: Collection[str]) -> dict[str, Facts]:
+        """Return these nodes' facts. Where that fails after the login, settle for what root can read by itself."""
+        facts = self.session.each("reading its state", _read_facts, names)
+        facts |= self.session.survey_failed(names)
+        return facts
 
     def _list_nodes_worth_risky_login(self, facts: Mapping[str, Facts]) -> list[str]:
         """Return the nodes that are worth a risky login, given the `facts` of those that were safe to log in to.
@@ -460,29 +470,23 @@ class _Revocation:
         """
         key = self.project.key
         guest_names = {served.guest.name.raw.lower() for served in guests}
-        candidates = self.targets.node_words  # some may have turned out to be the names of guests
-        non_guests = [word for word in candidates if word.lower() not in guest_names or _is_key(word)]
+        candidates = self.targets.node_words  # the words that may stand for nodes, though some may be guests' names
+        non_guest_words = [word for word in candidates if word.lower() not in guest_names or _is_key(word)]
 
         is_owner = key.exists and key.read_public().key in self.inventory.owner_keys
         if not candidates:
             return None, []
-        # If all words name guests, the user needn't be an owner. An owner goes on, to look for nodes with those names.
-        if not non_guests and not is_owner:
+        are_all_guests = not non_guest_words
+        if are_all_guests and not is_owner:  # only an owner could revoke a node that has the same name as a guest
             return None, []
 
         signing = Signing.open(key, self.inventory, census.list_running(facts))
         # A guest's name stands for a node too, if a node has been approved under the same name.
-        node_words = [word for word in candidates if word in non_guests or signing.ledger.find_keys(word)]
+        node_words = [word for word in candidates if word in non_guest_words or signing.ledger.find_keys(word)]
         if not node_words:
             return None, []
 
-        if signing.nodes:  # these are the running nodes, which can take a signature
-            for word in node_words:
-                _find_keys(signing, word)  # raises if there are none
-        elif not guests:
-            # No node can take a signature. If there are guests, this error is put off until they have been cut off,
-            # and is then raised by `_revoke_guests_and_nodes`.
-            raise CommandError(_NOBODY_TO_TELL)
+        _check_can_revoke(signing, node_words, has_guests=bool(guests))
         return signing, node_words
 
     def _protect_own_logins(self, nodes: Sequence[Suspect], guests: GuestRevocation) -> None:
@@ -584,6 +588,20 @@ class _Outage:
         return self._is_in_overlay(address) and any(_has_address(node, address) for node in self.nodes)
 
 
+def _check_can_revoke(signing: Signing, node_words: Sequence[str], *, has_guests: bool) -> None:
+    """Raise CommandError if a word stands for no key, or if no node is running that could take a signature.
+
+    If no node is running but there are guests to revoke, this doesn't raise. `_revoke_guests_and_nodes` then cuts the
+    guests off first, and raises the same error afterwards.
+    """
+    is_any_node_running = bool(signing.nodes)
+    if is_any_node_running:
+        for word in node_words:
+            _find_keys(signing, word)  # raises if there are none
+    elif not has_guests:
+        raise CommandError(_NOBODY_TO_TELL)
+
+
 def _ask_about_guests_and_keys(consent: Consent, guests: GuestRevocation, signing: Signing) -> bool:
     """Ask the user to confirm the revocation of the `guests` and of the keys in `signing`, in a single question.
 
@@ -591,6 +609,8 @@ def _ask_about_guests_and_keys(consent: Consent, guests: GuestRevocation, signin
     CommandError if the user declines, or if there are no guests and no node would accept our signature.
     """
     if not guests.guests:
+        # Don't ask for a signature that no node would accept. If there are guests, `_revoke_keys` checks this later,
+        # so that the error doesn't keep them from being cut off.
         signing.check_is_obeyed(signing.nodes.values())
     elif signing.warnings and consent.yes:
         # --yes covers the guests, but never a signature with a warning. A joint question would therefore keep the
@@ -606,8 +626,8 @@ def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, tar
     """Return the guests to revoke, after asking about any that only match through an unreviewed change to a group.
 
     Suppose that the nodes serve a guest that the file doesn't list, and someone edits a group so that it matches that
-    guest. Revoking the group would now revoke the guest too. `_list_regrouped` only compares files, so it can't warn of
-    that (F-210). Such guests are left out unless the user agrees.
+    guest. Revoking the group would now revoke the guest too. `_list_changed_groups` only compares files, so it can't
+    warn of that (F-210). Such guests are left out unless the user agrees.
     """
     reviewed = []
     unreviewed_names = []

@@ -298,8 +298,8 @@ def _warn_of_deviations(survey: Survey) -> None:
 
 def _add_guest_findings(report: NodeReport, survey: Survey, down: Set[str]) -> NodeReport:
     """Return a node's report, with whatever keeps its guests from connecting."""
-    check = survey.endpoints.get(report.name)
-    if check is None:
+    check = survey.endpoints.get(report.name)  # our test of the endpoint that the node's guests connect to
+    if check is None:  # the node serves no guests
         return report
 
     guests = name_guests(survey.file.inventory, report.name)
@@ -578,6 +578,7 @@ def _report_member(finding: Finding, *, is_unlisted: bool) -> NodeReport:
         version=member.version,
         problems=problems,
     )
-    if finding.silence:  # it hasn't reported its rules
+    has_reported_rules = finding.silence is None  # `silence` is the reason why a member hasn't
+    if not has_reported_rules:
         return report
     return replace(report, wide_open=finding.verdict is Verdict.WIDE_OPEN, drift=finding.drift)

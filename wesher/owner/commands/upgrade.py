@@ -220,7 +220,8 @@ class _Upgrade:
         """
         host = self.session.hosts[name]
         version = self.release.version
-        file = self.release.files[self.plans[name].need]
+        file_ending = self.plans[name].need  # such as "amd64.run"
+        file = self.release.files[file_ending]
 
         def start(host: Host) -> None:
             host.run_ok(["wesher", "upgrade", "start", version], file, UPLOAD_TIMEOUT_S)
@@ -229,8 +230,8 @@ class _Upgrade:
             f"{name} goes back to its previous release by itself, unless it has already completed the upgrade."
         ):
             self.session.one(f"sending wesher {version}", start, name, _STOPPED)
-            answer = self._await_step(name, "trying the release", "wait", ["ready"])
-            if answer.text != "ready":
+            answer = self._await_step(name, "trying the release", step="wait", stages=["ready"])
+            if answer.text != "ready":  # the trial has ended already, with "done" or "failed"
                 return answer
 
             losses = Losses()
@@ -238,13 +239,13 @@ class _Upgrade:
                 losses = watch.await_recovery([name], self.changed)
             must_undo = losses.may_be_due_to_change
 
-            # The next step must take a new login, to prove that the release doesn't lock us out.
+            # Log in afresh, to prove that the release doesn't lock us out.
             host.connection.close()
             host.reconnect()
             if must_undo:
-                answer = self._await_step(name, "going back", "undo")
+                answer = self._await_step(name, "going back", step="undo")
             else:
-                answer = self._await_step(name, "confirming the release", "keep")
+                answer = self._await_step(name, "confirming the release", step="keep")
 
         # Raise this outside the block above. Its note is for an interrupted trial, and this trial has ended.
         if must_undo:
