@@ -271,7 +271,8 @@ class ServingPlan:
 
         if self.missing_key:  # the file gives the node a guest-key that its interface doesn't have yet
             text = f"GETS THE PRIVATE KEY of the guest-key {encode_key(self.missing_key)}, and serves {place}"
-            keeps_any_guest = bool(self.staying)  # their configurations have the interface's old key
+            # The guests that stay on this node have its old key in their configurations, and so need new ones.
+            keeps_any_guest = bool(self.staying)
             return _Difference(text, needs_new_config=keeps_any_guest)
         if present is None:
             return _Difference(f"starts serving {place}, with a new key", needs_new_config=True)
@@ -283,8 +284,10 @@ class ServingPlan:
             return _Difference(f"serves {place} again")
         if not present.is_from_file:
             return _Difference(f"serves {place} from the file")
-        has_exit = any(guest.has_exit for guest in self.facts.guests)
-        if has_exit and _is_new_outer_address(wanted.host, present):
+
+        # A guest that uses this node as its exit to the internet must not reach the node's own public addresses.
+        is_exit = any(guest.has_exit for guest in self.facts.guests)
+        if is_exit and _is_new_outer_address(wanted.host, present):
             return _Difference(f"restricts its exit for its new address, {wanted.host}")
         return None
 

@@ -103,10 +103,12 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
         present_routes = list_routes(dict(facts.settings), setting)
         wanted_routes = list_routes(wanted_settings, setting)
 
-        # A route to a network where guests used to be is no loss, since nobody needs it any more. Without that
-        # exception, changing a guest-net would fail on containers, whose old route to it looks hand-made.
-        lost_routes = [net for net in present_routes if net not in wanted_routes and not history.has_guest_in(net)]
-        if wanted_routes and lost_routes and _is_set_by_hand(file, node, facts, setting):
+        dropped_routes = [net for net in present_routes if net not in wanted_routes]
+        # Ignore a route to a former guest-net, which nobody needs any more. On a container, that route looks hand-made,
+        # so it would otherwise block every change of a guest-net.
+        lost_routes = [net for net in dropped_routes if not history.has_guest_in(net)]
+        is_overwritten_by_file = bool(wanted_routes)
+        if is_overwritten_by_file and lost_routes and _is_set_by_hand(file, node, facts, setting):
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"
