@@ -43,6 +43,7 @@ class Editor:
 
     def set_head(self, key: str, value: Any) -> None:
         """Set a key above the first section to a string or a list. A new key goes below overlay-net, if that exists."""
+        # First update what the text is meant to parse to, and then the text itself.
         if isinstance(value, str):
             self._meant[key] = value
         else:
@@ -55,13 +56,14 @@ class Editor:
             return
 
         net_index = find_line(self.text, title="", key="overlay-net")  # the part above all sections has no title
-        line = tomlkit.dumps({key: value})
+        line_and_blank_line = tomlkit.dumps({key: value})  # it ends in a newline, and `_insert` adds another
+        line = line_and_blank_line.rstrip()
         if net_index is not None:
-            self._insert(net_index + 1, line.rstrip())
-        elif self.text:  # here `line` keeps its newline, so that a blank line separates it from the rest of the file
-            self._insert(self._count_title_lines(), line)
+            self._insert(net_index + 1, line)
+        elif self.text:  # put it at the top, but below any comment about the whole file
+            self._insert(self._count_opening_comment_lines(), line_and_blank_line)
         else:
-            self._insert(0, line.rstrip())
+            self._insert(0, line)
 
     def set_owners(self, owners: Sequence[OwnerEntry]) -> None:
         """Make these the file's owners. The lines of those who stay are left as they are."""
@@ -96,11 +98,12 @@ class Editor:
 
         self._meant[title][key] = value  # what the text is meant to parse to after the edit below
         document: Any = tomlkit.parse(self.text)
-        header_index = find_line(self.text, title)
+        header_index = find_line(self.text, title)  # None if it is written without a header, as in `db1 = {...}`
         if key in document[title] or header_index is None:
             document[title][key] = value
             self.text = document.as_string()
-        else:  # a new key goes below the login, or else below the header
+        else:
+            # tomlkit would put a new key below the next section's comment. Put it below `ssh`, or else the header.
             previous_index = find_line(self.text, title, "ssh") or header_index
             self._insert(previous_index + 1, tomlkit.dumps({key: value}).rstrip())
 
@@ -213,7 +216,7 @@ class Editor:
                 return title
         return None
 
-    def _count_title_lines(self) -> int:
+    def _count_opening_comment_lines(self) -> int:
         """Return how many lines at the top are a comment about the whole file, including the blank line below it.
 
         Without that blank line, the comment is about the first section, and doesn't count.

@@ -57,7 +57,8 @@ class KeyCopies:
     def save(self, private_key: bytes) -> None:
         """Encrypt a key, and write it to disk.
 
-        Raises CommandError if the owner key can't sign, or not repeatably, or if the file can't be written.
+        The secret that encrypts it is derived from a signature by the owner key, so decrypting takes the very same
+        signature again. Raises CommandError if signing fails, if the signatures vary, or if the file can't be written.
         """
         public_key = derive_public_key(private_key)
         label = self._make_label(public_key)
