@@ -43,21 +43,26 @@ class Envelope:
     @classmethod
     def from_bytes(cls, data: bytes) -> Envelope:
         """Split an envelope into its parts. Raise WireError if `data` is something else, or is incomplete."""
-        if len(data) < 2 or data[0] != MessageType.ENVELOPE or not 1 <= data[1] <= MAX_CHAIN_LENGTH:
+        if len(data) < 2 or data[0] != MessageType.ENVELOPE:
             raise WireError(Reason.MALFORMED, "not an envelope")
         chain_length = data[1]
+        if not 1 <= chain_length <= MAX_CHAIN_LENGTH:
+            raise WireError(Reason.MALFORMED, "not an envelope")
 
+        # Each entry of the chain is one byte with the statement's size, then a signature, then the statement.
         chain = []
-        offset = 2
+        offset = 2  # of the first unread byte
         try:
             for _ in range(chain_length):
                 statement_size = data[offset]
-                start = offset + 1
-                offset = start + SIGNATURE_SIZE + statement_size
-                chain.append(SignedStatement.from_bytes(data[start:offset]))
+                signature_start = offset + 1
+                statement_end = signature_start + SIGNATURE_SIZE + statement_size
+                chain.append(SignedStatement.from_bytes(data[signature_start:statement_end]))
+                offset = statement_end
         except (IndexError, ValueError):
             raise WireError(Reason.MALFORMED, "an envelope without a whole certificate") from None
 
+        # The rest is the nonce and then the ciphertext, which must hold more than its authentication tag.
         nonce_end = offset + NONCE_SIZE
         if len(data) <= nonce_end + _TAG_SIZE:
             raise WireError(Reason.TRUNCATED, "an envelope without a message")

@@ -95,21 +95,21 @@ class StreamReader:
         if self._done:
             return None
 
-        after_header = self._fill(data, _HEADER.size)
+        data_after_header = self._buffer_up_to(data, _HEADER.size)
         _check_first_byte(self._buffer)
         if len(self._buffer) < _HEADER.size:
             return None
 
         blob_end = _HEADER.size + self._read_blob_size()
-        self._fill(after_header, blob_end)
+        self._buffer_up_to(data_after_header, blob_end)  # anything after the blob is ignored
         _check_blob_version(self._buffer)
         if len(self._buffer) != blob_end:
             return None
 
-        return self._consume()
+        return self._decrypt_buffer()
 
-    def _fill(self, data: bytes, end: int) -> bytes:
-        """Buffer the bytes that are missing up to `end`, and return the rest."""
+    def _buffer_up_to(self, data: bytes, end: int) -> bytes:
+        """Append from `data` until the buffer holds `end` bytes. Return the part of `data` that is left over."""
         missing = max(0, end - len(self._buffer))
         self._buffer += data[:missing]
         return data[missing:]
@@ -123,7 +123,7 @@ class StreamReader:
             raise WireError(Reason.TRUNCATED, f"an encrypted blob of {size} bytes announced")
         return size
 
-    def _consume(self) -> bytes:
+    def _decrypt_buffer(self) -> bytes:
         """Empty the buffer, set `key` and `layers`, and return the plaintext."""
         header = bytes(self._buffer[: _HEADER.size])
         blob = bytes(self._buffer[_HEADER.size :])
