@@ -91,6 +91,7 @@ _CONDITION: Final = re.compile(
 )
 _EXPRESSION: Final = re.compile(r" [.|&!] |\bfib ")
 _HEADER: Final = re.compile(r"(?:^|\s)(tcp|udp|icmp|icmpv6) ")
+_PORT_OR_RANGE: Final = re.compile(r"(?P<first>\d+)(?:[-:](?P<last>\d+))?")  # 80, 80-89 or 80:89
 _PROTOCOL_NUMBERS: Final = {"tcp": "6", "udp": "17"}
 
 
@@ -167,41 +168,45 @@ def is_matched(rule: Rule, packet: Packet) -> bool:
 def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str]) -> tuple[int, int]:
     """Send the packet through the chain `first`, and through those that it jumps to.
 
-    Return two masks, with a bit for each destination port: the ports at which the packet may match a rule with one of
-    the `actions`, and those at which it may return from `first` without a verdict.
+    The `packet` stands for many destination ports, which are all traced at once. A set of ports is a *mask*, an integer
+    with one bit for each port. Return two masks:
+    - the ports that may match a rule with one of the `actions`
+    - the ports that may return from `first` without a verdict
     """
 
     @cache
     def follow(chain: str) -> tuple[int, int]:
         """Return the two masks for all the packet's ports, as if they entered at this chain."""
-        met = 0  # the ports that may match a rule with one of the `actions`
+        with_action = 0  # the ports that may match a rule with one of the `actions`
         returned = 0  # the ports that may go back to the calling chain
         pending = _make_mask(packet.ports)  # the ports that may get as far as the next rule
         for conditions, action, target in chains.get(chain, ()):
-            possible, certain = _match_rule(conditions, packet)  # the ports at which the rule may match, and must
-            possible &= pending
-            if not possible:
+            may_match, must_match = _match_rule(conditions, packet)
+            may_match &= pending
+            if not may_match:
                 continue
 
-            stopped = certain  # the ports that never reach the next rule
+            stopped = must_match  # the ports that never reach the next rule
             if action in actions:
-                met |= possible
+                with_action |= may_match
             elif action == "return":
-                returned |= possible
-            elif action == "jump":
-                met_there, returned_there = follow(target)
-                met |= possible & met_there
-                stopped &= ~returned_there  # ports that may come back go on with the next rule
-            elif action == "goto":
-                met_there, returned_there = follow(target)
-                met |= possible & met_there
-                returned |= possible & returned_there  # after a goto, returning skips the rest of this chain
+                returned |= may_match
+            elif action == "jump":  # ports that return from the target go on with the next rule
+                with_action_in_target, returned_from_target = follow(target)
+                with_action |= may_match & with_action_in_target
+                stopped = must_match & ~returned_from_target
+            elif action == "goto":  # ports that return from the target return from this chain too
+                with_action_in_target, returned_from_target = follow(target)
+                with_action |= may_match & with_action_in_target
+                returned |= may_match & returned_from_target
 
             if stopped:
                 pending &= ~stopped
             if not pending:
                 break
-        return met, returned | pending
+
+        returned |= pending  # the end of a chain acts like `return`
+        return with_action, returned
 
     return follow(first)
 
@@ -218,12 +223,17 @@ def _list_ranges(mask: int) -> Ports:
 
 
 def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
-    """Return the masks of the ports at which the rule may match, and of those at which it certainly does."""
+    """Return two sets of destination ports: those that may meet all the rule's `conditions`, and those that must.
+
+    Each set is a mask, with one bit for each port. `_MASKS` has the pairs for results that don't depend on the port.
+    """
     known_conditions, required_protocols, has_unknown = _split_conditions(conditions)
     if any(protocol != packet.protocol for protocol in required_protocols):
         return _MASKS[_Match.NO]
 
-    possible, certain = _MASKS[_Match.MAYBE if has_unknown else _Match.YES]
+    # Start with all ports, and let each condition narrow them down. An unknown condition leaves no port certain.
+    may_match_all = _EVERY_PORT
+    must_match_all = 0 if has_unknown else _EVERY_PORT
     for key, is_negated, values in known_conditions:
         if _is_about_missing_header(key, packet):  # such a condition never matches, even if it is negated
             return _MASKS[_Match.NO]
@@ -232,14 +242,14 @@ def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
             may_match, must_match = _match_ports(values, packet)
         else:
             may_match, must_match = _MASKS[_match_values(key, values, packet)]
-        if is_negated:
+        if is_negated:  # a port may match `!= x` unless it must match `x`, and must match it if it can't match `x`
             may_match, must_match = ~must_match, ~may_match
 
-        possible &= may_match
-        certain &= must_match
-        if not possible:
+        may_match_all &= may_match
+        must_match_all &= must_match
+        if not may_match_all:
             break
-    return possible, certain
+    return may_match_all, must_match_all
 
 
 def _is_about_missing_header(key: str, packet: Packet) -> bool:
@@ -330,13 +340,14 @@ def _match_ports(values: Collection[str], packet: Packet) -> tuple[int, int]:
     for value in values:
         if packet.ports == _ALL_TRAFFIC:
             return _MASKS[_Match.MAYBE]
-        port_range = re.fullmatch(r"(\d+)(?:[-:](\d+))?", value)
+        port_range = _PORT_OR_RANGE.fullmatch(value)
         if not port_range:
             return _MASKS[_Match.MAYBE]
 
-        first = int(port_range[1])
-        last = int(port_range[2]) if port_range[2] else first
-        mask |= _make_mask(((first, last),))
+        first = int(port_range["first"])
+        last = int(port_range["last"]) if port_range["last"] else first
+        ranges = ((first, last),)
+        mask |= _make_mask(ranges)
     return mask, mask
 
 

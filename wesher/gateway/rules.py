@@ -280,14 +280,21 @@ def _list_arriving_rules(
     if queries:
         yield f"{queries} accept"
     if forwarding.guests_net:
-        # Drop new connections to the guests' network. `_list_node_rules` lets the nodes reach this host and its
-        # subnets. That includes this host's address on the guests' link, and the guests' network itself where it is
-        # advertised as a subnet, so that replies find their way to the guests.
-        from_all_but_this_host = '!= "lo"'
-        has_mesh_file = bool(forwarding.guests_mesh)
-        senders = from_all_but_this_host if has_mesh_file else _format_tunnels(forwarding.overlays)
-        yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
+        yield _make_guests_net_rule(family, forwarding)
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
+
+
+def _make_guests_net_rule(family: str, forwarding: Forwarding) -> str:
+    """Return the rule that drops new connections to the guests' network. Replies have been accepted before it.
+
+    Without this rule, `_list_node_rules` would let the nodes reach:
+    - this host's address on the guests' link
+    - the guests, if their network is advertised as a subnet (which is done to give replies a route back)
+    """
+    has_mesh_file = bool(forwarding.guests_mesh)
+    if has_mesh_file:  # then nobody but this host may connect
+        return f'iifname != "lo" {family} daddr {forwarding.guests_net} drop'
+    return f"iifname {_format_tunnels(forwarding.overlays)} {family} daddr {forwarding.guests_net} drop"
 
 
 def _list_guest_screening_rules(family: str, forwarding: Forwarding) -> Iterator[str]:

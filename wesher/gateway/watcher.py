@@ -197,13 +197,17 @@ def _measure_cpu_time() -> float:
 
 
 def _wait_for_changes() -> Iterator[_Changed]:
-    """Yield what has changed: at once, then after each batch of changes, and at least every _MAX_PAUSE_S."""
+    """Yield what has changed: at once, then after each batch of changes, and at least every _MAX_PAUSE_S.
+
+    The kernel doesn't announce every change to the network. So NETWORK is also yielded whenever it hasn't been for
+    _REVIEW_INTERVAL_S.
+    """
     with (
         netlink.connect(NETLINK_NETFILTER, NFTABLES_GROUP) as firewall,
         netlink.connect(socket.NETLINK_ROUTE, GROUPS | _SYSCTL_GROUPS) as routing,
     ):
         changed = _Changed.NOTHING
-        reviewed_at = time.monotonic()
+        network_yielded_at = time.monotonic()
         while True:
             yield changed
             time.sleep(_MIN_PAUSE_S)
@@ -213,9 +217,10 @@ def _wait_for_changes() -> Iterator[_Changed]:
             now = time.monotonic()
             notifications = _drain(routing)  # None if some were lost
             has_network_changed = notifications is None or len(notifications) > 0
-            if has_network_changed or now >= reviewed_at + _REVIEW_INTERVAL_S:
+            is_network_overdue = now >= network_yielded_at + _REVIEW_INTERVAL_S
+            if has_network_changed or is_network_overdue:
                 changed |= _Changed.NETWORK
-                reviewed_at = now
+                network_yielded_at = now
 
 
 def _drain(notifications: socket.socket) -> list[bytes] | None:

@@ -31,35 +31,37 @@ def add_aliases(nodes: Names) -> Names:
 
 
 def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | None:
-    """Return the response, or None if the query must be passed on to this host's resolvers.
+    """Return the response to a guest's query, or None if the query must be passed on to this host's resolvers.
 
-    These queries are never passed on:
-    - A zone transfer. A resolver might allow it, because the query would seem to come from this host.
-    - A query for the name of a private address, or for the address of a name without a domain. systemd-resolved and
-      dnsmasq would answer from the operator's own lines in /etc/hosts.
-    - A query for a name under `mesh`, which would tell strangers about the nodes.
-
-    A node's full name, such as `mail.example.com`, is passed on, because public DNS may know it too.
-
-    A guest that `has_exit` gets no IPv6 addresses. Its tunnel swallows IPv6 without an error, so a program that tries
-    addresses in turn would wait two minutes for each.
+    `names` are the nodes' names, and `has_exit` means that the guest reaches the Internet through this host. A node's
+    full name, such as `mail.example.com`, is passed on, because public DNS may know it too.
     """
+    # Refuse bulk queries such as zone transfers. A resolver might allow one that seems to come from this host.
     if query.class_ != rdataclass.IN or query.type in _BULK_TYPES:
         return encode_response(query, rcode.REFUSED)
 
+    # Don't pass on the reverse lookup of a private address. systemd-resolved and dnsmasq would answer it from the
+    # operator's own lines in /etc/hosts.
     is_reverse_lookup = query.type == rdatatype.PTR and query.name.endswith((".arpa", ".ip6.int"))
     if is_reverse_lookup and not _is_public_pointer(query.name):
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
 
+    # Answer for our domain, `mesh`, here. Passing such a query on would tell strangers about the nodes.
     is_in_our_domain = query.name.endswith(f".{DOMAIN}")
-    is_short = "." not in query.name
-    if query.name in names and (is_in_our_domain or is_short):
+    has_no_domain = "." not in query.name
+    if query.name in names and (is_in_our_domain or has_no_domain):
         return encode_addresses(query, [names[query.name]])
-    if query.name == DOMAIN:
+    if query.name == DOMAIN:  # the domain itself exists, but has no records
         return encode_response(query, flags.AA)
-    if is_in_our_domain or (is_short and query.type in ADDRESS_TYPES.values()):
+    if is_in_our_domain:
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
 
+    # The resolvers would also take the address of a name without a domain from /etc/hosts.
+    if has_no_domain and query.type in ADDRESS_TYPES.values():
+        return encode_response(query, flags.AA | rcode.NXDOMAIN)
+
+    # Give a guest with an exit no IPv6 addresses. Its tunnel swallows IPv6 without an error, so a program that tries
+    # addresses in turn would wait two minutes for each.
     if has_exit and query.type == rdatatype.AAAA:
         return encode_addresses(query, [])
     return None

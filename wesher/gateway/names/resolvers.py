@@ -11,7 +11,7 @@ tunnel, and may have no right to the same service through the mesh. So it gets t
 from __future__ import annotations
 
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from privhelper.addressing import Address, Network
 from wesher.common.dns import files
@@ -22,18 +22,18 @@ from wesher.gateway.names.answers import Names, encode_addresses, encode_failure
 
 
 def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network], nodes: Names) -> bytes:
-    """Return the response to `message` for a guest that may reach the networks in `reach`.
+    """Ask this host's resolvers, and return the response for a guest that may reach the networks in `reach`.
 
-    A *host-only* address would lead the guest to itself or nowhere. That is a loopback or link-local address, or a
-    private address of this host outside `reach`. If the resolvers may have taken one from /etc/hosts, the servers
-    behind them are asked instead.
+    `message` is the guest's query as it arrived, and `query` is its parsed form. For a name or an alias of one of the
+    `nodes`, the answer of public DNS is preferred.
 
     The resolvers are asked over the same `kind` of socket as the guest has used, so a truncated answer makes the guest
     itself switch to TCP. Raises OSError if this host's files or addresses can't be read.
     """
-    if query.name in nodes:  # prefer what public DNS says about the name, and otherwise give the overlay address
+    if query.name in nodes:
         public_message = _find_public(query, message, kind, nodes)
-        return public_message or encode_addresses(query, [nodes[query.name]])
+        overlay_address = nodes[query.name]
+        return public_message or encode_addresses(query, [overlay_address])
 
     resolvers = files.read_resolvers()
     response = ask_in_turn(query, message, kind, resolvers, _is_success)
@@ -43,20 +43,37 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
         public_message = _find_public(query, message, kind, nodes)
         return public_message or response.message
 
-    unreachable = _list_unreachable_addresses(response, reach)  # this host's, outside the guest's reach
+    return _replace_host_only_addresses(query, message, kind, response, resolvers=resolvers, reach=reach)
+
+
+def _replace_host_only_addresses(
+    query: Query,
+    message: bytes,
+    kind: socket.SocketKind,
+    response: Response,
+    *,
+    resolvers: Sequence[files.Resolver],
+    reach: Collection[Network],
+) -> bytes:
+    """Return the `response` of the `resolvers`, or a better one if it has a *host-only* address.
+
+    Such an address would lead the guest to itself or nowhere. It is a loopback or link-local address, or a private
+    address of this host outside the guest's `reach`.
+    """
+    unreachable = _list_unreachable_addresses(response, reach)  # this host's addresses outside `reach`
     if not _has_host_only_address(response, unreachable):
         return response.message
 
     may_be_from_hosts_file = response.has_alias or sources.is_local_name(query.name)
     if not may_be_from_hosts_file:
-        # The resolver may be blocking the name on purpose, so don't bypass it. Just leave out the loopback and
-        # link-local addresses. With an empty `unreachable`, this host's private addresses stay in the answer.
+        # The resolver may be blocking the name on purpose, so don't ask another server. Drop the loopback and
+        # link-local addresses, but keep this host's private ones by declaring none of them unreachable.
         return _encode_usable_addresses(query, response, unreachable=())
 
     def is_usable(candidate: Response) -> bool:
         return _is_success(candidate) and not _has_host_only_address(candidate, unreachable)
 
-    # The answer is only true on this host, so ask the servers behind its resolver.
+    # /etc/hosts is only true on this host, so ask again, starting with the servers that the resolvers forward to.
     servers = list(dict.fromkeys([*files.read_upstreams(), *resolvers]))
     second_response = ask_in_turn(query, message, kind, servers, is_usable)
     if second_response is not None and is_usable(second_response):
