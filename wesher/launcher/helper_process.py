@@ -155,22 +155,26 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
 
 
 def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: int | None) -> int | None:
-    """Remove the routes and names that earlier settings have left, attach the loop filter, and block the recorded
-    addresses. Return the file descriptor of the record of blocked addresses, or None if it can't be opened."""
+    """Bring the routes and the hosts file in line with the present settings, and attach the loop filter.
+
+    Return the file descriptor of the file that records the blocked addresses, or None if it can't be opened.
+    """
     pinned = config.pinned
     if hosts_fd is not None:
-        disable_lines_outside(pinned, hosts_fd)
-    # Earlier settings may have left blocking routes outside the present --overlay-net and --accept-routes. The helper
-    # doesn't look there, and so would never remove them.
+        disable_lines_outside(pinned, hosts_fd)  # those whose address is no longer in --overlay-net
+
+    # Remove the blocking routes of earlier settings, and keep those within the present --overlay-net and
+    # --accept-routes. The helper only looks within these networks, so it would never remove the others.
     unblock_addresses(routing, pinned.interface, kept=pinned)
     remove_former_subnets(routing, pinned, config.link.index)
 
     attach_loop_filter(routing, pinned, config.link.index)
     blocked_fd = restore_blocks_and_open_record(routing, pinned, config.key_dir, config.user)
 
+    # The Go wesher's lines in the hosts file don't name their mesh. They are surely ours only if there is no other.
     has_other_mesh = any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
-    if hosts_fd is not None and not has_other_mesh:  # the Go wesher's lines don't say which mesh they belong to
-        _remove_old_names(hosts_fd, pinned.hosts_file)
+    if hosts_fd is not None and not has_other_mesh:
+        _remove_go_wesher_names(hosts_fd, pinned.hosts_file)
     return blocked_fd
 
 
@@ -188,11 +192,12 @@ def _update_access_rules(
     if netfilter is None:
         return None
 
-    # The table's sets may still grant rights to the addresses of the last helper's peers. The new helper can only
-    # withdraw the rights of an address that it inherits with a peer. So empty the sets now if it inherits no peers, or
-    # if a peer's address is None, which means that it isn't in the present overlay net.
-    has_peer_from_former_net = None in inheritance.peers.values()
-    if has_peer_from_former_net or not inheritance.peers:
+    # The table's sets may still hold the addresses of the last helper's peers, which grants them rights. The new helper
+    # can't withdraw those rights unless it knows the addresses. It doesn't know them if the peers are gone, or if they
+    # are from a former --overlay-net. In both cases, empty the sets now.
+    are_peers_gone = not inheritance.peers
+    has_peer_from_former_net = None in inheritance.peers.values()  # None stands for an address outside the present net
+    if are_peers_gone or has_peer_from_former_net:
         empty_sets(netfilter, pinned_without_guests)
     return netfilter
 
@@ -298,7 +303,7 @@ def _watch_hosts_file(path: str) -> int | None:
         return None
 
 
-def _remove_old_names(hosts_fd: int, path: str) -> None:
+def _remove_go_wesher_names(hosts_fd: int, path: str) -> None:
     """Remove the lines of the Go wesher 0.2 from the hosts file. They name no interface, so only call this if the host
     has no other mesh that they could belong to."""
     with suppress(OSError):  # the agent reports a hosts file that can't be written
@@ -325,7 +330,7 @@ def encode_greeting(
         "guests": ",".join(map(str, guests)),
         "destinations": [str(destination) for destination in destinations],
     }
-    pinned_without_hosts_path = replace(pinned, hosts_file="")
+    pinned_without_hosts_path = replace(pinned, hosts_file="")  # the agent has no use for the path
     return _encode_json(asdict(pinned_without_hosts_path) | state)
 
 

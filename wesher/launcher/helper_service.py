@@ -86,7 +86,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     _reset_process_and_check_host(arguments)
     agent, user = _resolve_agent_and_helper_users(arguments)
     listener, hosts_fd, netfilter = _take_inherited_fds()
-    has_successor = listener is not None  # the service manager will start another helper for its socket
+    has_service_manager = listener is not None  # only a service manager passes us a socket
 
     # The unit may have given us CAP_DAC_OVERRIDE just for opening the hosts file. In that case, open the file before
     # the remaining checks, so that the capability can be dropped at once.
@@ -96,7 +96,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             hosts_fd = _open_hosts_file(pinned)
         user.assume([NET_ADMIN])
 
-    if not has_successor:
+    if not has_service_manager:
         _check_start_without_service_manager(arguments)
 
     with closing(Preflight(pinned)) as preflight:
@@ -111,7 +111,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         if hosts_fd is None and not opens_hosts_file_early:
             hosts_fd = _open_hosts_file(pinned)
         egress = None
-        if not has_successor:  # under systemd, wesher-egress.service confines the agent
+        if not has_service_manager:  # under systemd, wesher-egress.service confines the agent
             egress = _confine_agent(arguments, agent, user)
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
 
@@ -136,7 +136,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             listener=listener,
             agent_uid=agent.uid,
             linger=arguments.linger,
-            has_successor=has_successor,
+            has_successor=has_service_manager,  # it will start another helper after this one
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
             guests=arguments.guests,
             port_contacts=arguments.port_contacts,

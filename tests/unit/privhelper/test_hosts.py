@@ -27,7 +27,7 @@ from privhelper import hosts
 from privhelper.addressing import Address
 from privhelper.hosts import MAX_FILE, HostsFile, make_banner, parse_names
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file
-from wesher.launcher.helper_process import _remove_old_names
+from wesher.launcher.helper_process import _remove_go_wesher_names
 
 Line = tuple[Address, str]
 
@@ -287,7 +287,7 @@ def test_lines_with_the_old_banner_are_removed_only_by_the_launcher() -> None:
     with hosts_file(content) as (path, file), path.open("r+b") as opened:
         file.write(dict([A]))
         assert path.read_bytes() == content + LINES[0]
-        _remove_old_names(opened.fileno(), str(path))
+        _remove_go_wesher_names(opened.fileno(), str(path))
         assert path.read_bytes() == b"127.0.0.1 localhost\n" + LINES[0]
 
 
