@@ -220,8 +220,11 @@ class _Addition:
         via = self._entry.via
         interface = facts[via].guest_interface
         is_node_key_known = self._served.key is not None or interface is not None
-        # A private key that we generate is stored nowhere else, so it can't be handed out later.
-        needs_configuration_now = new.output or not new.public_key
+
+        # The configuration includes the node's key. It can't wait if the user has asked for it with --output, or if we
+        # have generated the guest's private key, which is stored nowhere else.
+        has_generated_key = not new.public_key
+        needs_configuration_now = new.output or has_generated_key
         if needs_configuration_now and not is_node_key_known:
             raise CommandError(
                 f"{via} only gets its key with its first guest, so there is no configuration yet; add this one "
@@ -303,7 +306,7 @@ def _prove_key(keys: GuestKeys, node: Facts) -> bytes | None:
     """
     public_key = _get_key(node)
     try:
-        keys.fetch(public_key, {node.name.raw: node})
+        keys.fetch_into_memory(public_key, {node.name.raw: node})
     except CommandError as error:
         terminal.warn(f"the file gets no guest-key, because {error}")
         return None
@@ -519,17 +522,19 @@ def _get_key(facts: Facts) -> bytes:
 def _make_settings(file: MeshFile, name: str, private_key: str, peer_key: bytes) -> AppSettings:
     """Return the configuration for a guest's WireGuard app. `peer_key` is the serving node's public key.
 
-    wg-quick runs commands from such a file, so the serving node contributes nothing but that key.
+    Everything but the keys comes from the mesh file. A hostile serving node must not supply any text, because wg-quick
+    runs the commands that it finds in a configuration.
     """
     entry = file.inventory.guests[name]
     served = file.inventory.guest_nets[entry.via]
+    serving_node_address = served.net[1]  # it takes the first host address of its guests' network
     return AppSettings(
         private_key=private_key,
         address=entry.address,
         peer_key=encode_key(peer_key),
         endpoint=str(served.endpoint),
         reach=select_guest_routes(file, entry.via)[name],
-        name_server=served.net[1] if entry.has_names else None,
+        name_server=serving_node_address if entry.has_names else None,
         has_exit=entry.has_exit,
     )
 

@@ -46,31 +46,33 @@ class GuestKeys:
         """Return whether `obtain` has anywhere to get this key from."""
         if public_key in self._private_keys:
             return True
-        if self.copies is None:
+        if self.copies is None:  # the user isn't an owner
             return False
         return self.copies.has(public_key) or bool(_list_holders(public_key, facts))
 
     def obtain(self, public_key: bytes, facts: Mapping[str, Facts]) -> bytes:
-        """Return a private key from this computer's copy or, if there is none yet, from a node that has the key, and
-        then save a copy.
+        """Return the private half of a guest-key: from memory, or else from this computer's copy, or else from a node.
+
+        If the key comes from a node, also save a copy on this computer.
 
         Raises CommandError if the user isn't an owner, the copy doesn't open, or no node hands the key over.
         """
         if public_key in self._private_keys:
             return self._private_keys[public_key]
-        if self.copies is None:
+        if self.copies is None:  # the user isn't an owner
             raise CommandError("only an owner can hand it out")
 
         if self.copies.has(public_key):
             terminal.say(f"opening your copy of the guest-key {encode_key(public_key)}")
             self.hold(self.copies.open(public_key))
         else:
-            self.fetch(public_key, facts)
+            self.fetch_into_memory(public_key, facts)
             self.copies.save(self._private_keys[public_key])
         return self._private_keys[public_key]
 
-    def fetch(self, public_key: bytes, facts: Mapping[str, Facts]) -> None:
-        """Hold a key that one of these nodes says it has. Raises CommandError unless one hands over that very key."""
+    def fetch_into_memory(self, public_key: bytes, facts: Mapping[str, Facts]) -> None:
+        """Get a private key from one of the nodes in `facts`, and keep it in memory. Raises CommandError unless a node
+        hands over that very key."""
         holders = _list_holders(public_key, facts)
         for name in holders:
             try:
@@ -90,7 +92,7 @@ class GuestKeys:
         The key comes from memory, or else from its serving node. If that fails, warn and go on. Do nothing unless the
         user is an owner.
         """
-        if self.copies is None:
+        if self.copies is None:  # the user isn't an owner
             return
         for name in _list_uncopied(self.copies, inventory):
             public_key = inventory.guest_nets[name].key
@@ -100,7 +102,7 @@ class GuestKeys:
 
             try:
                 if public_key not in self._private_keys:
-                    self.fetch(public_key, sources)
+                    self.fetch_into_memory(public_key, sources)
                 terminal.say(f"saving a copy of the guest-key of {name}, which only {self.copies.owner.path} opens")
                 self.copies.save(self._private_keys[public_key])
             except CommandError as error:

@@ -45,16 +45,22 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
     former = _list_former(inventory, facts, patterns)
     current = [*_list_served(facts), *in_file]
 
-    # The file's entries come last, so they replace what a node says about the same device.
-    matching = _drop_duplicates(served for served in former + current if matches(patterns, served.guest.name.raw))
+    # `in_file` is at the end of these entries, so the file overrides what a node says about the same device.
+    entries = former + current
+    matching = _keep_last_per_device(served for served in entries if matches(patterns, served.guest.name.raw))
+    return sorted(_prefer_unrevoked(matching, facts, current), key=lambda served: served.guest.name)
 
-    # Leave out the devices that are revoked already, unless nothing else matches, as when the command is repeated.
+
+def _prefer_unrevoked(
+    guests: list[ServedGuest], facts: Mapping[str, Facts], current: Sequence[ServedGuest]
+) -> list[ServedGuest]:
+    """Return the `guests` that aren't revoked yet. If all are, as when the command is repeated, return them all."""
     revoked = _list_finished_revocations(facts, current)
-    unrevoked = [served for served in matching if (served.via, served.guest.public_key) not in revoked]
-    return sorted(unrevoked or matching, key=lambda served: served.guest.name)
+    unrevoked = [served for served in guests if (served.via, served.guest.public_key) not in revoked]
+    return unrevoked or guests
 
 
-def _drop_duplicates(guests: Iterable[ServedGuest]) -> list[ServedGuest]:
+def _keep_last_per_device(guests: Iterable[ServedGuest]) -> list[ServedGuest]:
     """Return the last entry for each device. Entries are about the same device if node, key and address agree."""
     by_device: dict[object, ServedGuest] = {}
     for served in guests:
