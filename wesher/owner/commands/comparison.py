@@ -41,7 +41,7 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     updates = dict(list_updates(old, new))
     differences = list(_list_resets(old, new))
     differences += _compare_guests_routes(old, new)
-    # These rows come last, because they include details such as the public key of each new guest.
+    # Show these rows last. They have details that matter less to the user, such as the public key of each new guest.
     differences += _compare_inventories(old.inventory, new.inventory)
     deleted_assertions = list(dict.fromkeys(_list_deleted_assertions(old, new)))
 

@@ -31,6 +31,8 @@ _NETS: Final = [ip_network(f"10.{number}.0.0/16") for number in range(65, 88)]
 """The overlay nets that a new mesh may get. Clouds, k3s, Podman and Kubernetes start with ranges below or above
 these."""
 
+_PLAIN_HOST_NAME_REGEX: Final = "[A-Za-z0-9._-]{1,64}"
+
 _EXAMPLE: Final = """\
 # Until a node has access rules, every other device can reach all of its ports.
 # To change that, adapt this example, and run `wesher-owner plan` and `wesher-owner apply`.
@@ -327,10 +329,13 @@ def _confirm_go_nodes(nodes: Mapping[str, Running], hosts: Collection[str]) -> l
     if not names:
         return []
 
+    lowercase_hosts = {host.lower() for host in hosts}
     for name in names:
-        if not re.fullmatch("[A-Za-z0-9._-]{1,64}", name.raw) or name.raw == "all":  # which means every node (F-117)
+        is_plain_host_name = re.fullmatch(_PLAIN_HOST_NAME_REGEX, name.raw)
+        # A Go node called "all" would give us `unsigned=all`, which lets every unapproved node in (F-117).
+        if not is_plain_host_name or name.raw == "all":
             raise CommandError(f"the Go node {name} needs a plain host name other than 'all'; rename it")
-        if name.raw.lower() in map(str.lower, hosts):
+        if name.raw.lower() in lowercase_hosts:
             raise CommandError(f"the Go node {name} could impersonate a node, because names ignore case; rename it")
 
     terminal.confirm(

@@ -181,7 +181,8 @@ def _replace_hostname(login: Login, old_hostname: str, new_hostname: str) -> Log
 
 
 class _KeyReplacement(NamedTuple):
-    """A node's old and new public key. `statements` revoke the old key, approve the new one, and revoke that."""
+    """A node's old and new public key. The `statements` are, in this order: the old key's revocation, the new key's
+    approval, and the new key's revocation."""
 
     old_key: bytes
     new_key: bytes
@@ -470,21 +471,25 @@ class IdentityChange:
         *,
         yes: bool,
     ) -> _KeyReplacement:
-        """Have the node create new keys, and sign their approval, a revocation of the old key, and one of the new key.
+        """Have the node create new keys, and sign the statements for both outcomes: the change is kept, or undone.
 
-        The user is asked first, and is shown the `notes` and `reach`, which says what the new name will have access to.
+        Before signing, ask the user, and show the `notes` and `reach`. `reach` says what the new name can access.
         """
         name = self.host.name
         keys = self.session.one("creating a key", self._create_keys, name, "nothing was signed")
         old_key = encode_key(old_public_key)
         new_key = encode_key(keys.public_key)
-        if any(key == new_key for key, _ in signing.ledger.list_names()):
+        was_approved_before = any(key == new_key for key, _ in signing.ledger.list_names())
+        if was_approved_before:
             raise CommandError(f"nothing was signed, because {name} offers a key that has been approved before")
 
-        # Keep this order: `_KeyReplacement` takes the first two statements if the change is kept, or else the third.
         # Neither revocation goes into the owner's record yet, because only the outcome shows which one applies.
+        # Don't reorder the three statements, because `_KeyReplacement` tells them apart by position.
+
+        # If the change is kept:
         signing.revoke(old_key, is_recorded=False, action="revoke old key")
         signing.approve(self.new_name, keys.public_key, keys.gossip_key, address, former_name=name)
+        # If it is undone:
         signing.revoke(new_key, is_recorded=False, action="revoke if undone")
 
         explanation = (

@@ -52,8 +52,7 @@ class Inviter:
         """Return an invitation with the cluster key and the contacts from one of the `nodes`. Raises CommandError if
         none supplies them, or if the file's owners are out of date.
 
-        The node isn't trusted with the rest. The owners and the net come from the file, and the new node's name is left
-        empty. The ports must match the file too, because no access rule filters them.
+        The node may be hostile, so the fields of its answer that the owner decides are overwritten.
         """
         inventory = file.inventory
         census.require_current_owners(nodes, inventory)
@@ -66,6 +65,7 @@ class Inviter:
                     invitation,
                     overlay_net=str(inventory.net or invitation.overlay_net),
                     owners=inventory.owner_keys,
+                    # These three are reset. The command that prints the token fills in those that apply.
                     grant=None,
                     needs_rules=False,
                     node_name="",
@@ -79,7 +79,11 @@ class Inviter:
         return sorted(nodes, key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))
 
     def _ask(self, host: Host, file_settings: Mapping[str, str]) -> Invitation:
-        """Run `wesher invite` on a node. Raises HostError unless it prints a token with the file's ports."""
+        """Run `wesher invite` on a node. Raises HostError unless it prints a token with the file's ports.
+
+        The new node will use the token's ports, and no access rule filters those. So a hostile node must not get to
+        choose them.
+        """
         command = ["wesher", "invite"]
         public_address = self.at or find_public_address(host)
         if public_address:
@@ -298,19 +302,17 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
 
         # A fingerprint is computed from the node's address as well as its keys. We expect the node to have the address
         # that the user has typed, or else the default one for its name.
-        expected_address = address or derive(net, name.encode(), 0)
+        expected_address = address or derive(net, name.encode(), attempt=0)
         public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, expected_address)
 
-        # Unless the user has typed an address, one that the file fixes for this name takes precedence.
+        # We approve the typed address, or else the one that the file fixes for this name, or else the default one.
         approved_address = address or inventory.addresses.get(name.lower(), expected_address)
-        address_to_set = None  # stays None unless the user must set the address on the node by hand
         if approved_address == expected_address:
             # `signing.approve` would also refuse another node's address. We check first, because our error suggests a
             # command with a free address.
             proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
             _refuse_taken_address(signing, name, approved_address, proof_for_any_address)
-        elif not is_derived(net, name.encode(), approved_address):
-            address_to_set = approved_address  # it is from the file, and the node would never pick it by itself
+        address_to_set = _find_address_to_set(net, name, expected_address, approved_address)
         signing.approve(name, public_key, gossip_key, approved_address, countersign=True)
 
         preparations = _describe_preparations(file, name, address_to_set)
@@ -346,6 +348,15 @@ def _refuse_taken_address(signing: Signing, name: str, address: Address, proof: 
     if holder:
         arguments = f"{name} {proof} {signing.choose_address(name)}"
         raise CommandError(f"{address} belongs to {Name(holder)}; run: wesher-owner approve {arguments}")
+
+
+def _find_address_to_set(net: Network, name: str, expected: Address, approved: Address) -> Address | None:
+    """Return the `approved` address if the user must set it on the node by hand, or else None."""
+    if approved == expected:  # the node has it already
+        return None
+    if is_derived(net, name.encode(), approved):  # the node can pick it by itself
+        return None
+    return approved
 
 
 def _describe_preparations(file: MeshFile, name: str, address: Address | None) -> Iterator[str]:

@@ -93,8 +93,8 @@ def find_losses(
     A rollout changes a few nodes at a time. `turn` has the nodes of the latest change. `changed` has all the nodes so
     far that have kept their change, or may have.
 
-    A node may also vanish for reasons of its own, as when a laptop is closed. It counts as `asleep`, and not as a loss,
-    if neither the nodes in `turn` nor those in `changed` can have caused that. Otherwise it is `doubtful`.
+    A node that has vanished for reasons of its own, as when a laptop is closed, is `asleep`, and doesn't count as a
+    loss. If a change may be why it has vanished, it is `doubtful`.
     """
     lost_peers = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
     silent = {*after.unreachable, *after.failed}  # these haven't run their test
@@ -104,9 +104,9 @@ def find_losses(
     for name in vanished:
         if name in changed or name in turn:
             continue
-        # The witnesses are the nodes that have lost their tunnel to this one.
-        witnesses = {witness: before[witness] for witness, peers in lost_peers.items() if name in peers}
-        if _is_loss_unrelated(name, witnesses, changed) and _is_loss_unrelated(name, witnesses, turn):
+        witnesses = _list_witnesses(name, before, lost_peers)
+        # `changed` lacks the nodes of this turn that have rolled back. They have restarted too, so rule out both sets.
+        if _is_loss_unrelated(name, witnesses, suspects=changed) and _is_loss_unrelated(name, witnesses, suspects=turn):
             asleep.add(name)
 
     unexplained_losses = {}
@@ -129,6 +129,11 @@ def _list_vanished(survey: Survey, silent: set[str], lost_peers: Mapping[str, se
     for peers in lost_peers.values():
         candidates.update(peers)
     return {name for name in candidates if not survey.has_sign_of(name)}
+
+
+def _list_witnesses(name: str, before: Mapping[str, Tunnels], lost_peers: Mapping[str, set[str]]) -> dict[str, Tunnels]:
+    """Return the nodes that have lost their tunnel to `name`, each with the tunnels that it had `before`."""
+    return {witness: before[witness] for witness, peers in lost_peers.items() if name in peers}
 
 
 def _is_loss_unrelated(name: str, witnesses: Mapping[str, Tunnels], suspects: Collection[str]) -> bool:

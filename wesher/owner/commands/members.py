@@ -365,16 +365,20 @@ class _Judge:
 def _find_differing_setting(file: MeshFile, name: str, reported: ReportedRules) -> str | None:
     """Return "allow", "guests" or "accept-routes", whichever setting of a member first differs from the file, or None.
 
-    The member reports a single digest of its rules and its guests. If we can't tell which differs, we blame "allow".
+    The member reports a single digest of its rules and its guests. If that digest is wrong, we blame "guests" if we can
+    tell that the rules are right, and "allow" otherwise.
     """
     rules = tuple(file.select_rules(name))
     guests = tuple(file.select_guests(name))
 
     if reported.digest != digest_rules(rules, guests):
         has_right_rules_but_no_guests = reported.digest == digest_rules(rules)
+        if has_right_rules_but_no_guests:
+            return "guests"
+
+        # If the file has no rules and the member opens every port, the two agree on the rules.
         is_wide_open_as_in_file = reported.is_wide_open and not rules
-        has_right_rules_but_other_guests = is_wide_open_as_in_file and reported.has_guests
-        if has_right_rules_but_no_guests or has_right_rules_but_other_guests:
+        if is_wide_open_as_in_file and reported.has_guests:
             return "guests"
         return "allow"
 
@@ -518,7 +522,8 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
     if finding.member.token:  # such a node may be replaced at any time, so its template must change too
         action = "update the user data or ConfigMap, and run this there:"
 
-    if finding.silence:
+    has_not_reported_rules = finding.silence is not None
+    if has_not_reported_rules:
         yield _Fix(
             "its wesher may be too old or not approved, its firewall may drop the question, or another node may have "
             "advertised a false address for it; to learn more, run there:",

@@ -291,9 +291,11 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
     When an owner is removed, the nodes forget that owner's revocations, so a stolen machine could come back with its
     certificate.
 
-    Warn if such a key is still in use, because a revocation that the mesh had accepted would have ended that. It may be
-    a trap: the leaver revokes a good node's key, and hands that revocation to a node that still has them as an owner.
-    We find it there and sign it again, and our signature locks the good node out everywhere.
+    Warn if such a key is still in use. The mesh has then never accepted the revocation, which may be a trap:
+
+    1. Most nodes have dropped the leaver as an owner already, but node A hasn't.
+    2. The leaver revokes the key of a good node B. Only A accepts that revocation.
+    3. We find the revocation on A and sign it again. Every node accepts our signature, and locks B out.
     """
     statements = signing.ledger.statements
     nodes = signing.nodes.values()
@@ -548,9 +550,11 @@ def _sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statement
 
     Without those revocations, nodes that were renamed or stolen would reappear as failed members.
 
-    Raises CommandError if a node's key is revoked, or if the record of the user's `old_key` has that node key under
-    another name. We trust the record, because the user's own commands have written it. A conflict with a former
-    certificate merely adds a warning, because an attacker may have signed that certificate with a stolen owner key.
+    Each node is checked against two sources. The record of the user's `old_key` is trusted, because the user's own
+    commands have written it. The former certificates aren't, because an attacker may have signed them with a stolen
+    owner key, so a conflict with one merely adds a warning.
+
+    Raises CommandError if a node's key is revoked, or if the record says that the key belongs to another node.
     """
     net = signing.ledger.net
     old_record = old_key.read_record(net)
@@ -561,11 +565,18 @@ def _sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statement
     _refuse_wrong_keys(signing.nodes, old_record, revoked_keys)
     _repeat_revocations(signing, old_record, revoked_keys)
 
-    recorded_names_by_address = {}
-    for address, key in old_record.keys.items():
+    recorded_holders = _list_recorded_holders(old_record, revoked_keys)
+    _repeat_approvals(signing, former_statements.certificates, recorded_holders)
+
+
+def _list_recorded_holders(record: OwnerRecord, revoked_keys: Collection[str]) -> dict[Address, str]:
+    """Return the name of the node that the record has at each address, unless that node's key is revoked."""
+    keys_by_address = record.keys
+    names_by_address = {}
+    for address, key in keys_by_address.items():
         if key not in revoked_keys:
-            recorded_names_by_address[address] = old_record.names[key]
-    _repeat_approvals(signing, former_statements.certificates, recorded_names_by_address)
+            names_by_address[address] = record.names[key]
+    return names_by_address
 
 
 def _refuse_wrong_keys(nodes: Mapping[str, Running], old_record: OwnerRecord, revoked_keys: Collection[str]) -> None:
