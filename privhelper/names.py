@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from privhelper import rules
 from privhelper.addressing import Address
 from privhelper.options import Pinned
-from privhelper.owner import get_prefix_length, list_revocable_keys
+from privhelper.owner import get_token_prefix_length, list_revocable_keys
 from privhelper.protocol import NAME, Peer
 from privhelper.rules import HostsVerdict
 
@@ -110,7 +110,7 @@ class Names:
             return entry.name == peer.name
 
         # Tokens have admitted both. `peer` may replace any name that starts with its own token's prefix.
-        token_prefix = peer.name[: get_prefix_length(peer)]
+        token_prefix = peer.name[: get_token_prefix_length(peer)]
         return entry.name.lower().startswith(token_prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:

@@ -85,7 +85,7 @@ def read_token_scope(proof: Proof, name: str, address: Address) -> tuple[str, Ne
     return name[: proof.prefix_length], ip_network((address.packed, proof.netmask_length), strict=False)
 
 
-def get_prefix_length(peer: Peer) -> int:
+def get_token_prefix_length(peer: Peer) -> int:
     """Return how many characters of the peer's name its token vouches for, or 0 if no token admitted it."""
     return Proof.unpack(peer.certificate).prefix_length if peer.certificate else 0
 

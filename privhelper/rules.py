@@ -13,7 +13,7 @@ from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge, is_foreign_unicast
 from privhelper.options import Pinned
-from privhelper.owner import get_prefix_length, is_certified, list_revocable_keys
+from privhelper.owner import get_token_prefix_length, is_certified, list_revocable_keys
 from privhelper.protocol import LEARNED, Peer, Violation
 
 
@@ -125,7 +125,7 @@ def needs_certificate(pinned: Pinned, name: str) -> bool:
 
 def is_approved(pinned: Pinned, peer: Peer) -> bool:
     """Return whether an owner has signed the certificate of the accepted `peer` directly, and not through a token."""
-    return needs_certificate(pinned, peer.name) and not get_prefix_length(peer)
+    return needs_certificate(pinned, peer.name) and not get_token_prefix_length(peer)
 
 
 def is_low_order(public_key: bytes) -> bool:

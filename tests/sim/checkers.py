@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from privhelper.owner import PROOF, get_prefix_length, list_revocable_keys
+from privhelper.owner import PROOF, get_token_prefix_length, list_revocable_keys
 from privhelper.protocol import Peer
 from privhelper.rules import HostsVerdict, judge_name, list_access_patterns, list_allowed_ips
 from privhelper.schedule import LONGEST_PAUSE_S
@@ -193,7 +193,7 @@ class Names:
 
 
 def _get_held_for_s(peer: Peer) -> float:
-    return HELD_FOR_TOKEN_S if get_prefix_length(peer) else HELD_FOR_S
+    return HELD_FOR_TOKEN_S if get_token_prefix_length(peer) else HELD_FOR_S
 
 
 def revocations(machine: SimulatedMachine) -> Iterator[str]:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
-from privhelper.owner import PROOF, Proof, get_prefix_length
+from privhelper.owner import PROOF, Proof, get_token_prefix_length
 from privhelper.protocol import Peer
 from privhelper.rules import PeerVerdict, judge_peer
 from tests.lab.owner import Owner
@@ -123,4 +123,4 @@ def test_revoking_a_token_removes_all_of_its_peers_at_once_and_after_a_restart()
 
 
 def test_only_a_tokens_node_has_a_prefix() -> None:
-    assert list(map(get_prefix_length, (WEB1, BY_OWNER, BY_TOKEN))) == [0, 0, len("web-")]
+    assert list(map(get_token_prefix_length, (WEB1, BY_OWNER, BY_TOKEN))) == [0, 0, len("web-")]

@@ -18,7 +18,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.owner import get_prefix_length
+from privhelper.owner import get_token_prefix_length
 from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK
 from wesher.agent.helper.session import HelperSession
@@ -472,7 +472,7 @@ def _describe_token(name: str, meta: bytes | None, peer: Peer | None) -> str | N
     """Return the pattern of the token that has admitted a node, such as `web-*`, or None if none has."""
     prefix_length = read_prefix_length(meta)
     if meta is None and peer is not None:  # a retained peer has its certificate too
-        prefix_length = get_prefix_length(peer)
+        prefix_length = get_token_prefix_length(peer)
     if not prefix_length:
         return None
     prefix = name[:prefix_length]

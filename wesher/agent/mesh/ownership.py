@@ -23,7 +23,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.options import Pinned
-from privhelper.owner import Proof, get_prefix_length, is_certified, is_signed
+from privhelper.owner import Proof, get_token_prefix_length, is_certified, is_signed
 from privhelper.protocol import Peer
 from privhelper.rules import is_low_order, needs_certificate
 from wesher.agent.mesh.revocation_digests import RevocationsByOwner, do_digests_agree
@@ -235,7 +235,7 @@ class Ownership:
     def is_displaced(self, peer: Peer) -> bool:
         """Return whether a token has admitted `peer`, and an owner has since signed its name, key or address."""
         claims = peer.name.lower(), peer.public_key, peer.overlay_addr
-        return get_prefix_length(peer) > 0 and not self.statements.claims.isdisjoint(claims)
+        return get_token_prefix_length(peer) > 0 and not self.statements.claims.isdisjoint(claims)
 
     def find_certificate(self, name: str, meta: bytes) -> Certificate | None:
         """Return the certificate that a node advertises, if it is valid here."""

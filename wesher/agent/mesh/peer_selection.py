@@ -32,8 +32,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.options import Pinned
-from privhelper.owner import PROOF
-from privhelper.owner import get_prefix_length as get_token_prefix_length
+from privhelper.owner import PROOF, get_token_prefix_length
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer, needs_certificate
 from wesher.agent.mesh.address_claims import Claimant
