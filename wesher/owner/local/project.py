@@ -313,21 +313,29 @@ def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
     """
     if "=" in word:
         name, _, destination = word.rpartition("=")
-        login = Login(check_destination(destination))
-    else:
-        listed_name = inventory.find_node(word)
-        if listed_name:
-            logins = list_logins(inventory)
-            if listed_name in logins:
-                return listed_name, logins[listed_name]
-        login = Login(check_destination(word))
-        name = _derive_name(login)
+        return _merge_with_file(inventory, name, Login(check_destination(destination)))
 
-    name = inventory.find_node(name) or check_node_name(name)  # prefer the file's spelling
-    listed_login = inventory.logins.get(name)
-    if listed_login is not None:  # only its destination changes, and not its container or unit
-        login = listed_login._replace(destination=login.destination)
-    return name, login
+    listed_name = inventory.find_node(word)
+    if listed_name:
+        usable_logins = list_logins(inventory)
+        if listed_name in usable_logins:
+            return listed_name, usable_logins[listed_name]
+
+    login = Login(check_destination(word))
+    return _merge_with_file(inventory, _derive_name(login), login)
+
+
+def _merge_with_file(inventory: Inventory, typed_name: str, typed_login: Login) -> tuple[str, Login]:
+    """Return the name and login that the user has typed, completed with what the file says about that node.
+
+    A node in the file keeps the spelling of its name, and its container or unit. Raises ValueError if the name is new
+    and invalid.
+    """
+    name = inventory.find_node(typed_name) or check_node_name(typed_name)
+    login_in_file = inventory.logins.get(name)
+    if login_in_file is None:
+        return name, typed_login
+    return name, login_in_file._replace(destination=typed_login.destination)
 
 
 def _derive_name(login: Login) -> str:

@@ -31,18 +31,17 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
 
     first_hop = host.route[-1].configuration.get("hostname", "")  # the jump host nearest to us, or else the host
     address = _resolve(first_hop) if is_resolved else None
-    bypasses_exit = address is not None and not _takes_exit(inventory, guest, address)
-    if bypasses_exit:
-        return ""
-
-    # Either the login takes the exit, or we have no address to check and can't rule that out.
     via = inventory.guests[guest].via
-    surely_takes_exit = address is not None
-    if surely_takes_exit and _is_serving_node(host, inventory, via, first_hop_names=(first_hop, str(address))):
-        return (
-            f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
-            f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
-        )
+
+    if address is not None:  # without an address, we can't rule the exit out
+        if not _takes_exit(inventory, guest, address):
+            return ""
+        if _is_serving_node(host, inventory, via, first_hop_names=(first_hop, str(address))):
+            return (
+                f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
+                f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
+            )
+
     return (
         f"your own tunnel may be in the way, because this computer sends its traffic through {via}, as the guest "
         f"{guest}; switch the tunnel off, and try again once this works: ssh {host.login.destination}"
