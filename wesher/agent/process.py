@@ -206,15 +206,17 @@ async def _open_session_unless_stopped(
 ) -> HelperSession | None:
     """Open the session with the helper, or return None if a stop signal cuts the wait short.
 
-    A signal does so when the helper runs separately from this agent, and stays up. If the helper isn't separate, or is
-    stopping too, this function waits for the session in spite of the signal.
+    The signal only has that effect if the helper will outlive this agent. If both are stopping, this function goes on
+    waiting for the session.
     """
     opening = asyncio.create_task(open_session(config, saved, helper))
     stopping = asyncio.create_task(signals.stop_requested.wait())
     await asyncio.wait((opening, stopping), return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
 
-    if config.has_separate_helper and not opening.done() and not signals.helper_stopping.is_set():
+    is_stopped_early = not opening.done()
+    will_helper_outlive_us = config.has_separate_helper and not signals.helper_stopping.is_set()
+    if is_stopped_early and will_helper_outlive_us:
         opening.cancel()
         return None
     return await opening

@@ -445,18 +445,21 @@ class Streams:
         is_unreadable: bool = False,
     ) -> list[StreamResult]:
         """Close a stream, and return the result event if it was this node's push/pull or view query. For an address
-        check, send the requester its report instead. An empty `failure` means success. `has_other_key` and
-        `is_unreadable` are explained in `PushPullFinished`."""
+        check, send the requester its report instead.
+
+        `failure` is empty after a success. Otherwise it is an error's text, or a member of the string enum TurnedAway.
+        `has_other_key` says that the other node has another cluster key, and `is_unreadable` that the caller already
+        knows that one of the two nodes couldn't read the other's message.
+        """
         exchange = self._close(stream)
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             self._report_address(exchange, failure)
         if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
 
-        # The other node has understood the request if it has served it, or if its door or rate limit has refused it.
-        # After any other failure of a request that was sent, assume that the two can't read each other's messages.
-        is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
-        if exchange.is_request_sent and not is_understood:
+        # If a request was sent, and failed without a refusal, assume too that the other node couldn't read it.
+        is_refusal = isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
+        if exchange.is_request_sent and failure and not is_refusal:
             is_unreadable = True
 
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
