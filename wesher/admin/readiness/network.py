@@ -299,10 +299,13 @@ def check_interface(start: PlannedStart) -> CheckOutput:
             yield ok(reusable_link)
             return
 
-    may_be_running = start.is_running is None  # this user can't tell
     if start.is_running:
         yield ok(f"{name} is not checked, because wesher is running")
-    elif not _has_wesher_link(start):
+        return
+
+    is_link_ours = _has_wesher_link(start)  # this raises the LaunchError if the link is another program's
+    may_be_running = start.is_running is None  # this user can't tell
+    if not is_link_ours:
         yield ok(f"{name} is free")
     elif may_be_running:
         yield warning(f"{name} belongs to wesher, which may be running; use sudo to be sure")
