@@ -45,8 +45,9 @@ SUBNET_BLOCKING_METRIC: Final = DIRECT_METRIC + 2
 
 RULE_PRIORITY: Final = 100
 """Our rule's usual priority. The kernel consults lower numbers first, and most other VPNs use higher ones."""
-_LOWEST_RULE_PRIORITY: Final = 10
-"""wg-quick needs a few numbers below ours, or the kernel puts its rules in the wrong order."""
+_MIN_RULE_NUMBER: Final = 10
+"""The smallest priority number that our rule takes, even if another program's rule then comes first. wg-quick lets the
+kernel number its rules, counting down from the first existing one. If no numbers are left, they get the wrong order."""
 
 _IP_HEADER_BYTES: Final = {4: 20, 6: 40}
 _TCP_HEADER_BYTES: Final = 20
@@ -217,7 +218,9 @@ class Routes:
                 own_rules[priority] = body
             elif not is_kernels_rule and not is_wesher_rule:
                 wanted_priority = min(wanted_priority, priority - 1)
-        wanted_priority = max(wanted_priority, _LOWEST_RULE_PRIORITY)  # wg-quick needs a few numbers below ours
+
+        # We stop at _MIN_RULE_NUMBER, even behind another rule, because a later wg-quick needs the smaller numbers.
+        wanted_priority = max(wanted_priority, _MIN_RULE_NUMBER)
 
         is_missing = wanted_priority not in own_rules
         if is_missing:
