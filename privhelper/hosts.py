@@ -275,10 +275,12 @@ class HostsFile:
         start = gap.start()
         for line in lines:
             end = start + len(line)
-            if end == gap.end():  # the line fills the rest of the gap exactly
+            if end == gap.end():
+                # The line fills the rest of the gap exactly. Its banner lands on the gap's last one, which can stay.
                 self._blank_and_write(line, start, blank_until=last_banner_at)
                 start = end
-            elif end <= last_banner_at:  # the line leaves the last banner intact
+            elif end <= last_banner_at:
+                # The line ends inside an old one. Blank what is left of that, up to its banner, so it stays a comment.
                 next_banner_at = gap.string.index(self._line_end, end)
                 self._blank_and_write(line, start, blank_until=next_banner_at)
                 start = end
