@@ -118,15 +118,21 @@ def _check_location(release: str, *, is_packaged: bool) -> None:
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
-    """Raise UserError if another installation is in the way. Return the files of the Go wesher, if there is one."""
-    package = layout.get_package_format()
-    if package and not is_packaged:
-        raise UserError(f"wesher is installed as a .{package} package; upgrade that, or run: sudo wesher uninstall")
+    """Raise UserError if another installation is in the way. Return the files of the Go wesher, if there is one.
+
+    `is_packaged` means that the new `release` comes from a package, and `take_over` that it may replace a Go wesher.
+    """
+    package_format = layout.get_package_format()
+    is_package_installed = bool(package_format)
+    if is_package_installed and not is_packaged:
+        raise UserError(
+            f"wesher is installed as a .{package_format} package; upgrade that, or run: sudo wesher uninstall"
+        )
 
     go_files = run_take_over(release, "--list")
     if take_over:
-        run_take_over(release, "--check")
-    elif go_files and not package:  # a package isn't refused here: it has done its own checks, and is already unpacked
+        run_take_over(release, "--check")  # raises UserError if a take-over is impossible
+    elif go_files and not is_package_installed:  # a package has done its own checks, and is already unpacked
         raise UserError(
             f"another wesher is installed ({' '.join(go_files)}); if it is the Go program, add --take-over to replace "
             "it and stay in its mesh"
