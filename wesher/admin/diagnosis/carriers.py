@@ -19,7 +19,7 @@ from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
 
 
-def list_carried(status: NodeStatus) -> list[ListedPeer]:
+def list_tcp_peers(status: NodeStatus) -> list[ListedPeer]:
     """Return the live peers whose own tunnels run over TCP."""
     return [peer for peer in status.peers if peer.is_carried and peer.state == "alive"]
 

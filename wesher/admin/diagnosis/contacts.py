@@ -51,8 +51,7 @@ class ContactResult:
     def best_result(self) -> EndpointResult | None:
         """The result for the address that answered, or failing that, for the last one tried.
 
-        If the cluster port was tried as well, the two ports are combined. Where only the cluster port answers, this is
-        its result. Where the contact's own port answers, the cluster port only contributes the UDP results.
+        If the cluster port was tried as well, this may be the result for either port, or a combination of both.
         """
         at_contact_port = _choose_result(self.endpoint_results)
         at_cluster_port = _choose_result(self.cluster_port_results)
@@ -61,7 +60,7 @@ class ContactResult:
         if at_cluster_port.has_cluster_key is False:  # a node with another key says nothing about this contact
             return at_contact_port
 
-        if at_contact_port.is_node:
+        if at_contact_port.is_node:  # TCP works at the contact's port, so take only the UDP results from the other port
             return replace(
                 at_contact_port,
                 is_udp_answered=at_cluster_port.is_udp_answered,
@@ -69,7 +68,9 @@ class ContactResult:
                 max_packet_bytes=at_cluster_port.max_packet_bytes,
                 is_wireguard_port_closed=at_cluster_port.is_wireguard_port_closed,
             )
-        if at_cluster_port.is_node or at_cluster_port.is_udp_answered:
+
+        does_cluster_port_answer = at_cluster_port.is_node or at_cluster_port.is_udp_answered
+        if does_cluster_port_answer:
             return at_cluster_port
         return at_contact_port
 

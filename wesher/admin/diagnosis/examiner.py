@@ -18,7 +18,7 @@ from privhelper.options import AccessRule
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.command_answers import End, InvitationData, Key, Tunnel, TunnelEnds
 from wesher.admin.control.daemon import Daemon
-from wesher.admin.diagnosis.carriers import find_udp_peer, list_carried
+from wesher.admin.diagnosis.carriers import find_udp_peer, list_tcp_peers
 from wesher.admin.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.health import (
@@ -81,7 +81,7 @@ class TunnelExaminer:
         """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
         tunnel, with the cause that `wesher why` would find.
 
-        This also sets `subjects`, the peers that each line is about, and `unreached`, those without a working tunnel.
+        This also sets `self.subjects`, which maps each line to the peers that it is about.
         """
         if find_admission_fault(self._status):  # the other nodes ignore this one, so it has no tunnels to examine
             return [str(problem) for problem in self._status.problems]
@@ -92,7 +92,7 @@ class TunnelExaminer:
         errors = []
         tunnel_faults = list(self._find_diverting_rules())
         try:
-            tunnel_faults += self._test_expected_tunnels()
+            tunnel_faults += self._test_expected_tunnels()  # also sets `self.unreached`
         except CommandError as error:
             errors.append(str(error))
 
@@ -100,8 +100,9 @@ class TunnelExaminer:
         peers_by_line = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
 
         # A tunnel that works, but runs over TCP, may be hiding a closed UDP port.
-        tcp_peers = [peer for peer in list_carried(self._status) if self._is_proven(peer.name)]
-        if udp_fault := self._find_udp_fault(tcp_peers):
+        tcp_peers = [peer for peer in list_tcp_peers(self._status) if self._has_working_tunnel(peer.name)]
+        udp_fault = self._find_udp_fault(tcp_peers)
+        if udp_fault:
             peers_by_line[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
 
         self.subjects = peers_by_line
@@ -121,7 +122,7 @@ class TunnelExaminer:
         self.unreached = list_unreached(self._status, self._proofs)
         return faults
 
-    def _is_proven(self, name: Name) -> bool:
+    def _has_working_tunnel(self, name: Name) -> bool:
         return name in self._proofs and self._proofs[name].works
 
     def _explain_faults(
@@ -186,15 +187,15 @@ class TunnelExaminer:
         docstring of carriers.py lists the cases.
         """
         ports = self._read_ports()
-        # Pair each TCP peer, if possible, with another peer that this node does reach over UDP.
-        udp_peer_by_tcp_peer, unmatched_peers = self._match_with_udp_peers(tcp_peers)
+        # A tunnel to another peer that does run over UDP shows that the cause isn't at this node's end.
+        udp_peer_by_tcp_peer, unexplained_peers = self._match_with_udp_peers(tcp_peers)
 
         is_public = not self._status.node.hidden
         if is_public:
-            # A tunnel that does run over UDP shows that this node's ports are open. Without one, they may be closed.
-            names = abbreviate_list(unmatched_peers)
-            if not names:
+            names = abbreviate_list(unexplained_peers)
+            if not names:  # every TCP tunnel is explained
                 return None
+            # There is no tunnel over UDP to prove this node's ports open, so they may be closed.
             return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports())
 
         # This node is behind NAT. If its UDP reaches other peers, the TCP peers must have closed their ports.
@@ -214,7 +215,7 @@ class TunnelExaminer:
             return None
 
         # Nothing shows which side is to blame.
-        names = abbreviate_list(unmatched_peers)
+        names = abbreviate_list(unexplained_peers)
         return Fault.OVER_TCP(names=names, port=ports.gossip, wireguard_port=ports.wireguard)
 
     def _match_with_udp_peers(self, tcp_peers: Sequence[ListedPeer]) -> tuple[dict[Name, Name], list[Name]]:
@@ -556,21 +557,18 @@ class TunnelExaminer:
             return Fault.NO_SUCH_MACHINE(name=Name(host))
 
         ports = self._read_ports()
-        # A node of any mesh counts: `has_cluster_key` is True or False if one has answered over TCP, and otherwise
-        # None.
-        has_any_node_answered = any(
-            result.has_cluster_key is not None or result.is_udp_answered for result in probed.endpoint_results
-        )
-        if not has_any_node_answered:
+        if not _has_any_node_answered(probed):
             fault = self._explain_missing_node(contact, probed, best, ports.gossip)
             if fault is not None:
                 return fault
 
+        # Diagnose the host as a node that this one is trying to reach.
         name = Name(contact.host)
         gossip_port = probed.choose_gossip_port(contact, ports.gossip)
         fault = find_contact_fault(name, best, (gossip_port, ports.wireguard), self._explain_opening_ports)
-        if fault is None:
+        if fault is None:  # the node is reachable, and simply hasn't joined
             return Fault.NO_MEMBER_HERE(name=name)
+
         has_other_port = bool(probed.cluster_port_results)  # these only exist if the contact names another port
         if fault.fault is Fault.UDP_CLOSED and has_other_port:
             # Ports other than the cluster port are meant for networks without UDP, so closed UDP is no fault here.
@@ -627,6 +625,15 @@ class TunnelExaminer:
 
     def _is_ipv6(self) -> bool:
         return self._status.node.gossip_addr.ip.version == 6
+
+
+def _has_any_node_answered(probed: ContactResult) -> bool:
+    """Return whether a node has answered at the contact's port, even one with another cluster key."""
+    for result in probed.endpoint_results:
+        has_answered_over_tcp = result.has_cluster_key is not None
+        if has_answered_over_tcp or result.is_udp_answered:
+            return True
+    return False
 
 
 def _add_peer_facts(facts: TunnelFacts, peer: ListedPeer) -> TunnelFacts:

@@ -346,15 +346,16 @@ def list_stale_tunnels(status: NodeStatus) -> list[Name]:
 def find_broken_tunnels(
     status: NodeStatus, proofs: Mapping[Name, Proof], port: int, open_ports: str
 ) -> Iterator[StatusFault]:
-    """Yield the faults that `proofs` reveal, grouping peers with the same symptom. `port` is WireGuard's, and
-    `open_ports` says how to open it on this host."""
+    """Yield the faults that the tunnels' test results, `proofs`, reveal. On a public node, peers with the same symptom
+    share one fault. `port` is WireGuard's, and `open_ports` is advice on how to open that port on this host."""
     peers = list_expected_tunnels(status)
-    proofs = {name: proof for name, proof in proofs.items() if name in peers}  # a peer may have failed during the test
+    # Leave out the peers that have failed during the test.
+    relevant_proofs = {name: proof for name, proof in proofs.items() if name in peers}
     # If any peer behind NAT has got through to this node, this node's port must be open.
-    is_port_open = any(proof.works and peers[name].is_hidden for name, proof in proofs.items())
+    is_port_open = any(proof.works and peers[name].is_hidden for name, proof in relevant_proofs.items())
 
     names_by_symptom: dict[Fault, list[Name]] = {}
-    for name, proof in proofs.items():
+    for name, proof in relevant_proofs.items():
         if proof.refusal:  # the peer has told us why it has no tunnel to this node
             yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ", about=[name])
         elif proof.works:

@@ -285,10 +285,11 @@ class EndpointProbe:
         needed_bytes = compute_packet_size(self._settings.overlay_mtu, endpoint.ip.version)
         try:
             with _open_connected_udp(endpoint) as udp:
-                is_answered = None  # without a key, no ping can be sent
+                is_answered = None  # stays None, for "untested", if we have no key to encrypt a ping with
                 if self._keyring is not None:
                     is_answered = self._ping(udp) is not None
                 if not is_answered:
+                    # The other probes need a node that answers, so only the kernel's idea of the path MTU is left.
                     path_mtu = min(_read_path_mtu(udp, endpoint), needed_bytes)
                     return replace(reached, is_udp_answered=is_answered, max_packet_bytes=path_mtu)
 
@@ -340,17 +341,22 @@ class EndpointProbe:
         """
         gossip_socket = self._own_port.udp
         local_ip = _read_local_address(udp)
-        if gossip_socket is None:
+        if gossip_socket is None:  # this process doesn't listen on the gossip port
             return None
-        if self._settings.advertised_addr not in (None, local_ip):
+
+        advertised_ip = self._settings.advertised_addr
+        if advertised_ip is not None and advertised_ip != local_ip:
             return None  # we advertise another address than the one we send from, so a NAT may be in between
-        if reached.is_own_ip_reached is False:  # the node has already failed to connect back over TCP
-            is_behind_nat = reached.own_ip != local_ip
+
+        ip_seen_by_node = reached.own_ip
+        has_tcp_callback_failed = reached.is_own_ip_reached is False
+        if has_tcp_callback_failed:  # the node couldn't connect back to us, so the ping is skipped
+            is_behind_nat = ip_seen_by_node != local_ip
             if is_behind_nat:
                 return None  # the NAT explains that failure, so it says nothing about our port
             return False
 
-        reply_ip = reached.own_ip or local_ip
+        reply_ip = ip_seen_by_node or local_ip
         reply_to = reply_ip.packed, self._settings.gossip_port
         with self._own_port_lock:
             receiver = self._ping(udp, reply_to=reply_to, reply_sockets=[gossip_socket])
@@ -362,14 +368,21 @@ class EndpointProbe:
         """Return the path MTU in bytes, up to `needed_bytes`, or None if it cannot be determined."""
         header_bytes = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
         try:
-            if _read_path_mtu(udp, endpoint) >= needed_bytes and self._ping(udp, needed_bytes - header_bytes):
+            may_full_size_fit = _read_path_mtu(udp, endpoint) >= needed_bytes
+            if may_full_size_fit and self._ping(udp, size=needed_bytes - header_bytes):
                 return needed_bytes
-        except OSError as error:  # a router has reported its limit, or this host has a lower one
-            if error.errno != errno.EMSGSIZE:
+        except OSError as error:
+            is_too_large = error.errno == errno.EMSGSIZE  # for this host, or for a router that has reported its limit
+            if not is_too_large:
                 raise
+        return self._measure_narrow_path(udp, endpoint, needed_bytes)
 
-        # The full size doesn't get through, so try the largest that still might, and the common ones below it.
-        kernel_mtu = _read_path_mtu(udp, endpoint)  # read again, because a router's reply to the ping may lower it
+    def _measure_narrow_path(self, udp: socket.socket, endpoint: Endpoint, needed_bytes: int) -> int | None:
+        """Return the MTU in bytes of a path that doesn't carry `needed_bytes`, or None if it cannot be determined."""
+        header_bytes = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
+
+        # Try the largest size that may still get through, and the common sizes below it.
+        kernel_mtu = _read_path_mtu(udp, endpoint)  # a router's reply to a full-size ping may just have lowered it
         just_below_full_size = needed_bytes - 1
         upper_bound = min(kernel_mtu, just_below_full_size)
         smaller_sizes = [size for size in _COMMON_PACKET_SIZES if size < upper_bound]

@@ -202,22 +202,21 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         far_reports.append(far.tunnel)
         proof = _infer_proof(near_reports, far_reports)
 
-        if answer_ms is not None and proof.comes_back:  # our counters confirm that the peer sent the answer
+        is_answered = answer_ms is not None
+        if is_answered and proof.comes_back:  # our counters confirm that the answer came through the tunnel
             return Proof(answer_ms)
 
         has_peer_failed = near.state == "failed"  # an end's `state` is how it sees the other end
-        round_number = len(far_reports)
-        is_refused = proof.refusal is not None and round_number >= _FIRST_ROUND_FOR_REFUSALS
-        if has_peer_failed or is_refused or _is_conclusive(proof, is_repeated=is_repeated):
+        if has_peer_failed:
+            return proof
+        if _has_lasting_refusal(proof, round_number=len(far_reports)) or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 
         if time.monotonic() >= deadline:
-            lacks_far_counters = far.tunnel is None  # a Go node never reports any
-            needs_repetition = lacks_far_counters and proof.comes_back and not is_repeated
+            needs_repetition = _may_be_late_answers(proof, far.tunnel) and not is_repeated
             if not needs_repetition:
                 return _conclude_at_deadline(proof)
-            # Our only evidence is that packets have come from the peer. Those may be late answers to traffic from
-            # before the test, so start over and see whether more arrive.
+            # Start over, and see whether more packets arrive.
             near_reports = [near.tunnel]  # the new baseline
             deadline += MAX_SILENCE_S
             is_repeated = True
@@ -236,6 +235,18 @@ def _infer_proof(near_reports: Sequence[ListedPeer | Tunnel | None], far_reports
         comes_back=infer_packet_arrival(far_reports, near_reports),
         refusal=refusal,
     )
+
+
+def _has_lasting_refusal(proof: Proof, *, round_number: int) -> bool:
+    """Return whether the peer refuses the tunnel, although it has had time to accept a new node."""
+    return proof.refusal is not None and round_number >= _FIRST_ROUND_FOR_REFUSALS
+
+
+def _may_be_late_answers(proof: Proof, far_report: Tunnel | None) -> bool:
+    """Return whether our only evidence is that packets have come from the peer. Such packets may be late answers to
+    traffic from before the test."""
+    lacks_far_counters = far_report is None  # a Go node never reports any
+    return lacks_far_counters and bool(proof.comes_back)
 
 
 def _is_conclusive(proof: Proof, *, is_repeated: bool) -> bool:
@@ -271,10 +282,11 @@ def infer_packet_arrival(
 
     received_bytes = _sum_increases([report.rx_bytes for report in receiver if report is not None])
     if received_bytes > 0:
-        # A peer keeps sending handshake initiations even if it receives nothing. So without a report from the sender,
-        # a byte count that could consist of initiations alone proves nothing.
-        may_be_initiations = sender[-1] is None and received_bytes % _INITIATION_BYTES == 0
-        if not may_be_initiations:
+        # A peer keeps sending handshake initiations even if it receives nothing. So the received bytes only count
+        # if the sender has reported too, or if they can't all be initiations.
+        has_sender_reported = sender[-1] is not None
+        has_more_than_initiations = received_bytes % _INITIATION_BYTES != 0
+        if has_sender_reported or has_more_than_initiations:
             return True
 
     # Nothing is known to have arrived. That only shows a loss if enough has been sent.

@@ -149,7 +149,7 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     far = facts.far
     local = facts.local
     if facts.is_over_tcp:
-        return _check_udp(facts)
+        return _explain_tunnel_over_tcp(facts)
     if local is None or local.outer is None:  # this host hasn't probed the port, so rely on the near end's report
         return _check_reported_ports(facts.near, far, facts)
 
@@ -162,14 +162,15 @@ def _check_gossip(facts: TunnelFacts) -> Step:
 
     ports = facts.gossip_port, facts.wireguard_port
     fault = find_contact_fault(far.name, probe, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
-    if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
+    if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # a closed WireGuard port is left to `_check_tunnel`
         return good(f"{far.addr} responds over TCP and UDP")
-    if fault.fault is Fault.UDP_CLOSED and facts.witness:  # another node does reach the far end over UDP
+    is_reached_by_another_node = bool(facts.witness)
+    if fault.fault is Fault.UDP_CLOSED and is_reached_by_another_node:
         return broken(_blame_own_network(facts))
     return broken(fault)
 
 
-def _check_udp(facts: TunnelFacts) -> Step:
+def _explain_tunnel_over_tcp(facts: TunnelFacts) -> Step:
     """Return the gossip step for a tunnel that runs over TCP. It isn't broken just because this network blocks UDP."""
     fault = facts.udp_fault
     if fault is None and facts.relay is not None:
@@ -250,22 +251,12 @@ def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
 
 def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocols: list[str]) -> Step:
     """Return the step for the gossip port of `target`, given that `asking` can't reach it over these `protocols`."""
-    local = facts.local  # the results of this host's own tests, which only exist if it is the near end
     if facts.is_hidden(target):
-        if local is None or not local.proof.works:
-            return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
+        hidden_step = _explain_hidden_target(asking, target, facts)
+        if hidden_step is not None:
+            return hidden_step
 
-        # The tunnel works, so the cause lies on the target itself.
-        is_target_seen_as_failed = asking.state == "failed"  # an end's `state` is how it sees the other end
-        if is_target_seen_as_failed:
-            # A node behind NAT starts the gossip itself, so it would look alive even with a closed port. If it looks
-            # failed, its agent must be down.
-            return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
-        if target is facts.far and local.proof.is_mute:
-            # None of our tests through the tunnel was answered, so the target drops more than just this port.
-            return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))
-
-    is_near_this_node = local is not None
+    is_near_this_node = facts.local is not None
     is_target_this_node = is_near_this_node and target is facts.near
     kind = Fault.CLOSED_HERE if is_target_this_node else Fault.CLOSED_THERE
     fault = kind(
@@ -276,6 +267,25 @@ def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocol
         open_ports=facts.port_advice,
     )
     return broken(fault)
+
+
+def _explain_hidden_target(asking: End, target: End, facts: TunnelFacts) -> Step | None:
+    """Return the step for a `target` behind NAT whose gossip port `asking` can't reach, or None if the only explanation
+    left is that the port is closed."""
+    local_tests = facts.local
+    if local_tests is None or not local_tests.proof.works:  # the tunnel is untested or broken
+        return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
+
+    # The tunnel works, so the cause lies on the target itself.
+    is_target_seen_as_failed = asking.state == "failed"  # an end's `state` is how it sees the other end
+    if is_target_seen_as_failed:
+        # A node behind NAT starts the gossip itself, so it would look alive even with a closed port. If it looks
+        # failed, its agent must be down.
+        return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
+    if target is facts.far and local_tests.proof.is_mute:
+        # None of our tests through the tunnel was answered, so the target drops more than just this port.
+        return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))
+    return None
 
 
 def _check_acceptance(facts: TunnelFacts) -> Step:
@@ -331,22 +341,24 @@ def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
     """
     far = facts.far
     proof = local.proof
-    do_packets_get_through = proof.works
 
-    is_its_own_relay = facts.relay == far.name
-    if is_its_own_relay:
+    is_far_its_own_relay = facts.relay == far.name
+    if is_far_its_own_relay:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
-    # The witness is another node whose packets do reach the far end. If ours don't seem to, our network is to blame.
-    if facts.witness and not proof.arrives:
+
+    is_reached_by_another_node = bool(facts.witness)
+    is_reached_by_us = bool(proof.arrives)
+    if is_reached_by_another_node and not is_reached_by_us:
         return broken(_blame_own_network(facts))
-    if not do_packets_get_through:
+
+    if not proof.works:
         nat_step = _blame_relay_or_nat(facts, proof)
         if nat_step is not None:
             return nat_step
 
     if facts.far_state == "failed":
         return unknown(f"no response through the tunnel because {far.name} has failed")
-    if do_packets_get_through:
+    if proof.works:  # packets travel in both directions, yet nothing answers them
         return _blame_far_firewall(facts, local)
 
     # The tunnel is broken, and neither NAT nor a failed node explains that.
@@ -381,12 +393,17 @@ def _blame_relay_or_nat(facts: TunnelFacts, proof: Proof) -> Step | None:
     near = facts.near
     far = facts.far
     lacks_path = facts.relay is None and not facts.is_punched  # neither a relay, nor a direct path through both NATs
-    if facts.is_hidden(near) and facts.is_hidden(far) and lacks_path:
+    are_both_hidden = facts.is_hidden(near) and facts.is_hidden(far)
+    if are_both_hidden and lacks_path:
         fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
         return broken(fault(names=far.name, other_name=near.name))
-    if facts.is_hidden(far):
+
+    if facts.is_hidden(far):  # the far end has to open the tunnel, and our own firewall may be keeping it out
         return broken(facts.firewall_fault or Fault.HIDDEN_SILENT(name=far.name, other=near.name))
-    if facts.is_hidden(near) and not proof.arrives and facts.far_state != "failed":
+
+    # The far end is public. If the near end is behind NAT, it has to open the tunnel, so its packets must get there.
+    are_packets_blocked = not proof.arrives and facts.far_state != "failed"
+    if facts.is_hidden(near) and are_packets_blocked:
         return broken(Fault.HIDDEN_BLOCKED(name=far.name, hidden=near.name, port=facts.wireguard_port))
     return None
 
@@ -398,13 +415,17 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
         return unknown(f"only {facts.near.name} itself can test this")
     if local.ping_ban:
         return unknown(f"not tested because {local.ping_ban}")
-    if local.tunnel_ms is None:
+
+    is_small_ping_answered = local.tunnel_ms is not None
+    if not is_small_ping_answered:
         text = f"not tested because {facts.far.name} is not responding to ping"
-        if local.proof.answer_ms is not None:
+        is_tunnel_test_answered = local.proof.answer_ms is not None  # that test also tries TCP
+        if is_tunnel_test_answered:
             text += f"; its firewall may drop pings from {facts.interface}"
         return unknown(text)
 
-    if local.full_size_ms is not None:
+    is_full_size_ping_answered = local.full_size_ms is not None
+    if is_full_size_ping_answered:
         return good("full-size packets get through too")
     return broken(Fault.LARGE_PACKETS_LOST(mtu=_suggest_mtu(facts.far, local)))
 

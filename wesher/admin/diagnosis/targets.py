@@ -19,7 +19,7 @@ import os
 import socket
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 from privhelper.addressing import Address
@@ -45,6 +45,8 @@ _CONFINED: Final = "not tested because this command runs as the agent's user, wh
 
 _LOCALHOST: Final = ip_address("127.0.0.1")
 
+_WILDCARDS: Final = {4: IPv4Address(0), 6: IPv6Address(0)}  # 0.0.0.0 and ::, by IP version
+
 _HOPELESS: Final = ("blocked", "disabled", "over_tcp")
 """The reasons for a relayed path that another attempt at NAT traversal would not change."""
 
@@ -58,7 +60,10 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     examiner = TunnelExaminer(daemon, status)
     members = daemon.get(MemberList).members
     members_by_name = {member.name.raw: member for member in members}
-    host, port = (target, 0) if target in members_by_name else split_port(target)
+    if target in members_by_name:  # a node's name is taken whole, even if it seems to end in a port
+        host, port = target, 0  # 0 means that no port is given
+    else:
+        host, port = split_port(target)
 
     member = members_by_name.get(host)
     subnet_steps = {}
@@ -72,7 +77,8 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     name = Name(target) if member is None else member.name
     is_in_known_subnet = bool(subnet_steps)
     is_this_node = name == examiner.own_name
-    if is_in_known_subnet and not is_this_node:  # the subnet takes precedence, even if the address is another node's
+    # If another node's address also lies in a subnet, the path to the subnet is what counts.
+    if is_in_known_subnet and not is_this_node:
         return name, subnet_steps
     if member is None:
         return name, _examine_non_member(examiner, name)
@@ -201,21 +207,26 @@ def examine_own_service(name: Name, service: Endpoint) -> Step:
         return good(f"{service} accepts connections")
 
     addresses = list_listeners("tcp", service.port)
-    wildcard = type(service.ip)(0)  # 0.0.0.0 or ::
+    wildcard = _WILDCARDS[service.ip.version]
     if service.ip in addresses or wildcard in addresses:
         return unknown(f"a program listens on {service}, but does not accept a connection from {name} itself")
 
-    if not addresses and _accepts_connections(Endpoint(_LOCALHOST, service.port)):
-        addresses = [_LOCALHOST]  # no socket is listed, but something answers there, such as a published port
     if addresses:
-        places = abbreviate_list(addresses)
-        if all(address.is_loopback for address in addresses):
-            places = f"localhost ({places})"
-        return broken(Fault.SERVICE_ELSEWHERE(name=name, port=service.port, addresses=places, address=service.ip))
+        return _explain_listening_elsewhere(name, service, addresses)
+    if _accepts_connections(Endpoint(_LOCALHOST, service.port)):  # for example, a port published on localhost only
+        return _explain_listening_elsewhere(name, service, [_LOCALHOST])
 
     if list_listeners("udp", service.port):
         return unknown(f"port {service.port} is only in use for UDP, which this command cannot test")
     return broken(Fault.SERVICE_ABSENT(name=name, port=service.port))
+
+
+def _explain_listening_elsewhere(name: Name, service: Endpoint, addresses: Sequence[Address]) -> Step:
+    """Return the step for a program on this node, `name`, that listens at `addresses` instead of at `service`."""
+    places = abbreviate_list(addresses)
+    if all(address.is_loopback for address in addresses):
+        places = f"localhost ({places})"
+    return broken(Fault.SERVICE_ELSEWHERE(name=name, port=service.port, addresses=places, address=service.ip))
 
 
 def _accepts_connections(service: Endpoint) -> bool:

@@ -137,26 +137,17 @@ def read_ingress(
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return ingress
 
-    # The sample packets to try against the rules: new connections from any node to any port, and this host's replies.
-    tunnel = frozenset([interface])
-    tcp = Packet(
-        arrives_by=tunnel,
-        leaves_by=frozenset(),
-        source=net,
-        destination=net,
-        state="new",
-        protocol="tcp",
-        ports=ALL_PORTS,
-    )
+    # Try sample packets against the rules.
+    tcp = _make_new_connection_packet(interface, net)
     udp = tcp._replace(protocol="udp")
-    reply = Packet(arrives_by=frozenset(), leaves_by=tunnel, source=net, destination=net, state="established")
+    reply = _make_reply_packet(interface, net)
 
     prerouting_chains = []
     try:
         chains = read_base_chains(net.version, ["input", "output"])
         tcp_dropping_chains = [chain for chain in chains if chain.hook == "input" and _find_dropped(chain, tcp)]
-        needs_port_details = bool(tcp_dropping_chains or guest_ports)
-        if needs_port_details:
+        may_report_closed_ports = bool(tcp_dropping_chains or guest_ports)
+        if may_report_closed_ports:  # only then does it matter which ports are redirected
             prerouting_chains = read_base_chains(net.version, ["prerouting"])
     except (OSError, ListingError):
         return replace(ingress, is_readable=False)
@@ -166,18 +157,38 @@ def read_ingress(
     input_udp = _exclude_translated(udp, prerouting_chains)
 
     guest_link_port = read_port(read_text(GUESTS_FILE))
-    wesher_ports = [*own_ports, guest_link_port]
+    own_port_ranges = tuple((port, port) for port in [*own_ports, guest_link_port])
+
     firewalls = tuple(describe_firewall(chain, input_tcp, input_udp) for chain in tcp_dropping_chains)
     against_guests = tuple(_find_against_guests(chains, input_tcp, guest_ports))
     drops_replies = any(chain.hook == "output" and _find_dropped(chain, reply) for chain in chains)
 
     return replace(
         ingress,
-        own_ports=tuple((port, port) for port in wesher_ports),  # as ranges
+        own_ports=own_port_ranges,
         firewalls=firewalls,
         against_guests=against_guests,
         drops_replies=drops_replies,
     )
+
+
+def _make_new_connection_packet(interface: str, net: Network) -> Packet:
+    """Return a sample of a new TCP connection over `interface`, from any node in `net` to any port of this host."""
+    return Packet(
+        arrives_by=frozenset([interface]),
+        leaves_by=frozenset(),
+        source=net,
+        destination=net,
+        state="new",
+        protocol="tcp",
+        ports=ALL_PORTS,
+    )
+
+
+def _make_reply_packet(interface: str, net: Network) -> Packet:
+    """Return a sample of this host's replies over `interface` to any node in `net`."""
+    tunnel = frozenset([interface])
+    return Packet(arrives_by=frozenset(), leaves_by=tunnel, source=net, destination=net, state="established")
 
 
 def _find_against_guests(

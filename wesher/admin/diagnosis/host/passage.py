@@ -19,7 +19,7 @@ from wesher.common.access.rules import Rules
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.users import has_capability
 from wesher.common.wire.endpoint import Endpoint
-from wesher.common.wording.faults import Fault
+from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.foreign_rules import Packet, find_translated_ports, is_dropped, may_be_dropped
@@ -78,26 +78,36 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
     packet = connection.make_first_packet()
     port = connection.target.port
     bases = read_base_chains(connection.source.version, ["prerouting", "input", "output"])
-    if any(base.hook == "prerouting" and find_translated_ports(base.chains, base.name, packet) for base in bases):
+    prerouting_chains = [base for base in bases if base.hook == "prerouting"]
+    input_chains = [base for base in bases if base.hook == "input"]
+    output_chains = [base for base in bases if base.hook == "output"]
+
+    if any(find_translated_ports(base.chains, base.name, packet) for base in prerouting_chains):
         return unknown(f"port {port} may be redirected, as to a container, so its rules cannot be predicted")
 
-    inputs = [base for base in bases if base.hook == "input"]
-    for base in inputs:
+    for base in input_chains:
         if is_dropped(base.chains, base.name, base.policy, packet):
-            firewall = describe_firewall(base, packet, packet._replace(protocol="udp"))
-            # This Ingress only serves to word the fix, which doesn't depend on wesher's own ports.
-            ingress = Ingress(interface=connection.interface, net=overlay_net, own_ports=())
-            fix = ingress.explain_opening(replace(firewall, source=connection.source_net), rules, port)
-            fault = Fault.CONNECTION_DROPPED(
-                firewall=firewall.name, address=connection.source, port=port, open_ingress=fix
-            )
-            return broken(fault)
+            return broken(_explain_input_drop(base, connection, overlay_net, rules))
 
     # No rule is certain to drop the packet. But a rule whose effect we can't predict may still drop the packet in an
     # input chain, or the reply in an output chain.
-    passages = [(_assume_local_destination(base), packet) for base in inputs]
-    passages += [(base, connection.make_reply()) for base in bases if base.hook == "output"]
-    return _judge_doubts(passages, f"no firewall closes port {port} to {connection.source}")
+    reply = connection.make_reply()
+    packet_passages = [(_assume_local_destination(base), packet) for base in input_chains]
+    reply_passages = [(base, reply) for base in output_chains]
+    good_text = f"no firewall closes port {port} to {connection.source}"
+    return _check_possible_drops(packet_passages + reply_passages, good_text)
+
+
+def _explain_input_drop(base: BaseChain, connection: Connection, overlay_net: Network, rules: Rules) -> Diagnosis:
+    """Return the fault that the input chain `base` drops `connection`, with advice on how to open the firewall."""
+    packet = connection.make_first_packet()
+    port = connection.target.port
+    firewall = describe_firewall(base, tcp=packet, udp=packet._replace(protocol="udp"))
+
+    # This Ingress only serves to word the fix, which doesn't depend on wesher's own ports.
+    ingress = Ingress(interface=connection.interface, net=overlay_net, own_ports=())
+    fix = ingress.explain_opening(replace(firewall, source=connection.source_net), rules, port)
+    return Fault.CONNECTION_DROPPED(firewall=firewall.name, address=connection.source, port=port, open_ingress=fix)
 
 
 def _examine_forwarding(connection: Connection) -> Step:
@@ -118,10 +128,10 @@ def _examine_forwarding(connection: Connection) -> Step:
     passages = []  # each chain, paired with each packet that passes through it
     for base in read_base_chains(address.version, ["forward"]):
         passages += [(base, packet), (base, reply)]
-    return _judge_doubts(passages, f"no firewall keeps {connection.source} from {connection.target}")
+    return _check_possible_drops(passages, f"no firewall keeps {connection.source} from {connection.target}")
 
 
-def _judge_doubts(passages: list[tuple[BaseChain, Packet]], good_text: str) -> Step:
+def _check_possible_drops(passages: list[tuple[BaseChain, Packet]], good_text: str) -> Step:
     """Return a good step, unless one of the `passages`, each a chain and a packet that passes it, may end in a drop."""
     for base, packet in passages:
         if may_be_dropped(base.chains, base.name, base.policy, packet):
