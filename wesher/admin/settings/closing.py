@@ -54,10 +54,13 @@ def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str
 
 
 def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
-    """Restart with the new settings. If that fails before the helper has put them in force, restore the old ones and
-    raise CommandError. Any later failure is only a warning. Raises OSError if a file can't be written."""
+    """Restart with new settings that only take access away. Raises OSError if a file can't be written.
+
+    If the restart fails before the helper has put the settings in force, restore the old ones and raise CommandError.
+    A later failure is only a warning, because a hostile agent could otherwise get the access back by failing.
+    """
     began = time.time()
-    start_guard(unit)
+    start_guard(unit)  # a separate process, which rolls back if this one dies
     ignore_signals()
     file.begin_trial(plan.text)
     fault = restart(unit, list_other_units(plan))
@@ -66,8 +69,10 @@ def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
         file.restore()
         remaining_fault = restart(unit)
         file.end_trial()
-        outcome = f", but {remaining_fault}" if remaining_fault else ""
-        raise CommandError(f"with these settings, {fault}. The previous ones are back{outcome}")
+        message = f"with these settings, {fault}. The previous ones are back"
+        if remaining_fault:
+            message += f", but {remaining_fault}"
+        raise CommandError(message)
 
     file.end_trial()
     warnings = [f"the new settings are in force, but {fault}"] if fault else []

@@ -71,17 +71,17 @@ class Baseline:
     @classmethod
     def take(cls, daemon: Daemon, clients: Sequence[Client]) -> Baseline:
         """Test what works now. Raises UserError if the agent doesn't answer."""
+        # A change of the overlay address is bound to end the connections to it, so only observe the other connections.
         own_address = daemon.get(NodeStatus).node.overlay_addr
         overlay_clients = [client for client in clients if client.local == own_address]
         other_clients = [client for client in clients if client not in overlay_clients]
         observation = observe_baseline(daemon, other_clients)
 
-        # Find the peers that must answer again after the change (the witnesses). Try a sample of all peers, and those
-        # whose tunnels the overlay clients come through. The test above takes a while, so read the status afresh.
-        status = daemon.get(NodeStatus)
-        candidates = choose_witnesses(status, MAX_WITNESSES)
+        # The witnesses are the peers that answer now, and so must answer after the change too.
+        status = daemon.get(NodeStatus)  # read again, because observing takes a while
+        candidates = choose_witnesses(status, MAX_WITNESSES)  # a sample of all peers
         for client in overlay_clients:
-            candidates += list_carriers(status, client.address)
+            candidates += list_carriers(status, client.address)  # the peers whose tunnels this client may use
         witnesses = list_answering(candidates, daemon)
         return cls(
             node=status.node,
@@ -318,9 +318,10 @@ def _forget_other_names(daemon: Daemon, names: Collection[str]) -> None:
 
 
 def retire_loser_when_possible(file: SettingsFile) -> None:
-    """Keep trying to retire the identity that the node no longer has. Raises UserError after RETIRE_TIMEOUT_S.
+    """Call `retire_loser` until it succeeds, so that the mesh drops the identity that this node no longer has.
 
-    The lock is released between attempts, so that other commands can run.
+    The lock is released between attempts, so that other commands can run. After RETIRE_TIMEOUT_S, give up and raise the
+    last UserError. The next start then tries again only if there is a key to revoke.
     """
     deadline = time.monotonic() + RETIRE_TIMEOUT_S
     while True:

@@ -289,12 +289,14 @@ class _OpenConnections:
         self._overlay_addr = overlay_addr
         self._members = members
 
-        # A client is the other end of an open connection. The mesh clients are mainly those that use a tunnel.
+        # A client is the other end of an open connection, which either ends on this host or is forwarded by it.
         all_clients = list_clients() + list_tracked_clients()
         remote_clients = [client for client in all_clients if client.address != overlay_addr]
+        # The connections of former guests are meant to be cut off, so they are no conflict.
         self._clients = leave_out_former_guests(remote_clients, plan.settings, plan.new_settings, overlay_addr)
-        self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
 
+        # The new rules are checked against the clients that come through the mesh, and against this node's own guests.
+        self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
         self._own_guests = _select_remaining_guests(served_guests, plan.options)
 
         # A connection may come from a member, a guest that this node serves, or any guest in the new settings.
@@ -390,7 +392,9 @@ def read_settings(service: Service | None, file: SettingsFile) -> Settings:
 def refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:
     """Check that `file` alone decides the changed settings. Raises CommandError if the agent's or the helper's unit
     doesn't read it, or gets one of them from elsewhere."""
-    units = [unit for unit in (service.settings, service.helper) if unit]
+    units = [unit for unit in (service.settings, service.helper) if unit]  # systemd's properties of each unit
+
+    # A variable may also be set by an argument, by a unit's Environment=, or by another environment file.
     set_elsewhere = set(service.arguments)
     for unit in units:
         paths = [os.path.realpath(path) for path, _ in unit["EnvironmentFiles"]]

@@ -41,10 +41,12 @@ def list_units(unit: str) -> list[str]:
 def restart(unit: str, others: Sequence[str] = ()) -> str:
     """Restart `unit` and its helper, and wait until both are ready. Return "", or why one of them has failed.
 
-    `others` are units that their start pulls in, and whose failure counts too. Raises UserError if systemctl fails.
+    `others` are units that systemd starts along with these two. They aren't waited for, but their failure is returned
+    too. Raises UserError if systemctl fails.
     """
     units = list_units(unit)
     since = time.time()
+    # systemd gives each run of a unit a new invocation ID, which shows when the unit has restarted.
     old_invocations = {name: _show(name)["InvocationID"] for name in (*units, *others)}
     systemctl("restart", "--no-block", *units)
 
@@ -52,9 +54,12 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
     kill_at = time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
-        if time.monotonic() > kill_at and kill_if_stopping(unit):
+
+        # An old agent that refuses to stop would hold up the restart forever, so kill it after STOP_TIMEOUT_S.
+        is_stop_overdue = time.monotonic() > kill_at
+        if is_stop_overdue and kill_if_stopping(unit):
             deadline = time.monotonic() + START_TIMEOUT_S  # the start only begins now
-            kill_at = inf
+            kill_at = inf  # never kill a second time
 
         restarted = _show_restarted(old_invocations)
         for name, properties in restarted.items():
@@ -128,7 +133,7 @@ def settle_trial(unit: str, report: Callable[[str], None]) -> None:
 
 
 def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
-    """Roll back a trial whose process has died, from within the start of `unit`.
+    """Clean up after a trial of new settings whose process has died. This runs as a step in the start of `unit`.
 
     The unit needs no restart, because systemd rereads the settings file for each step of the start.
     """
@@ -137,16 +142,21 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
     with suppress(BlockingIOError, CommandError):
         file = SettingsFile.of_service(unit)
         if file.is_on_trial:
-            with file.locked(on_wait=None):
-                if file.is_on_trial:  # it may have ended before we had the lock
-                    _restore(file, report)
-                    _rerun_earlier_units(unit)
-                    file.end_trial()
+            _roll_back_at_start(unit, file, report)
 
         # If an IdentityRecord is left over, a change of name or address is unfinished: the mesh has yet to drop the
         # identity that the node no longer uses. That takes a running agent, so leave it to a separate guard process.
         if not file.is_on_trial and IdentityRecord.load(file) is not None:
             start_guard(unit.removesuffix(".service"))
+
+
+def _roll_back_at_start(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:
+    """Restore the previous settings and end the trial. Raises BlockingIOError if another process holds the lock."""
+    with file.locked(on_wait=None):
+        if file.is_on_trial:  # the trial may have ended before we had the lock
+            _restore(file, report)
+            _rerun_earlier_units(unit)
+            file.end_trial()
 
 
 def _rerun_earlier_units(unit: str) -> None:

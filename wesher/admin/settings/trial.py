@@ -51,7 +51,7 @@ def observe_baseline(daemon: Daemon, clients: Sequence[Client], guest_nets: Sequ
     deadline = time.monotonic() + BASELINE_WAIT_S
     while True:
         observation = observe(daemon, clients, None, 0, guest_nets)
-        is_up = observation.gossip_addr is not None and not observation.stranded
+        is_up = observation.has_agent_answered and not observation.stranded
         if is_up or time.monotonic() > deadline:
             return observation
         time.sleep(_RETRY_INTERVAL_S)
@@ -104,8 +104,7 @@ class Trial:
     def _await_recovery(self, mtu: int) -> str:
         """Wait for the node to work as well as before. Return "" if it does, or the last fault when time is up.
 
-        It has to pass two checks in a row. The time limit is WAIT_S, but two kinds of fault get longer to clear: a lost
-        tunnel, which may have to try several paths, and a conflict with this node's own previous address.
+        The node has to pass two checks in a row, SETTLE_S apart. The time limit only applies when a check fails.
         """
         began = time.monotonic()
         time_limit_s = WAIT_S
@@ -115,11 +114,12 @@ class Trial:
             fault = find_regression(self.before, observation)
             if not fault:
                 fault = find_lost_tunnels(self.daemon, self.witnesses)
-                if fault:
+                if fault:  # allow more time, because a lost tunnel may have to try several paths
                     time_limit_s = max(time_limit_s, REROUTING_WAIT_S)
             if not fault and has_passed_last_check:
                 return ""
 
+            # Allow more time if the other nodes merely still know this one at its previous address.
             if self._conflicts_only_with_previous_address(observation):
                 time_limit_s = NAMESAKE_WAIT_S
             if fault and time.monotonic() > began + time_limit_s:

@@ -62,12 +62,17 @@ class Observation:
     problems: Mapping[Fault, str] = field(default_factory=dict)
     gossip_addr: Endpoint | None = None
 
+    @property
+    def has_agent_answered(self) -> bool:
+        return self.gossip_addr is not None
+
 
 def find_regression(before: Observation, after: Observation) -> str:
     """Return what has stopped working, or "" if nothing has."""
-    if after.gossip_addr is None:
+    if not after.has_agent_answered:
         return "the agent does not answer"
 
+    # A node that had no working tunnel was already alone or broken, so it is judged by its clients only.
     if before.has_tunnel:
         new_faults = list_new_faults(before, after)
         if new_faults:
@@ -76,15 +81,15 @@ def find_regression(before: Observation, after: Observation) -> str:
             has_moved = after.gossip_addr != before.gossip_addr
             return f"no other node reaches this one at {after.gossip_addr}" if has_moved else "no other node answers"
 
-    # Only clients that had a route, and a working tunnel if they need one, can be cut off by the change. The others
-    # are leftovers, such as the connections of a laptop that has fallen asleep.
-    connected = [client for client in before.routes if client not in before.stranded]
-    for client in connected:
+    # Skip the clients that had no route before the change, or were stranded without a working tunnel. Their connections
+    # are leftovers, such as those of a laptop that has fallen asleep.
+    connected_clients = [client for client in before.routes if client not in before.stranded]
+    for client in connected_clients:
         if _is_cut_off(client, before, after):
-            carrier = before.carriers.get(client)
-            if carrier is None:
+            peer_name = before.carriers.get(client)
+            if peer_name is None:
                 return f"{client} is cut off"
-            return f"{client}, through the tunnel to {carrier}, is cut off"
+            return f"{client}, through the tunnel to {peer_name}, is cut off"
     return ""
 
 
@@ -108,8 +113,9 @@ def observe(
 ) -> Observation:
     """Test the node's tunnels and its routes to `clients`, which takes some seconds if a tunnel is silent.
 
-    before        if the node's gossip address has changed since then, a tunnel only counts as working if its peer can
-                  connect to the new address
+    clients       the other ends of open connections
+    before        an earlier observation. If the node has a new gossip address since then, a tunnel only counts as
+                  working if its peer can connect to that address
     mtu           unless this is 0, a tunnel only counts as working if it carries packets of this size
     guest_nets    problems with these subnets are left out, because adding or removing a guest must work even while the
                   node that serves the guests is down
@@ -117,8 +123,7 @@ def observe(
     routes = _find_routes(clients)
     try:
         status = daemon.get(NodeStatus)
-        # For each client that is routed through the mesh, the peers whose tunnels may carry its packets.
-        peers_by_client = _find_carriers(status, routes)
+        peers_by_client = _find_carriers(status, routes)  # whose tunnels each client in the mesh may come through
         has_moved = before is not None and before.gossip_addr != status.node.gossip_addr
         peers_to_test = _choose_peers_to_test(status, peers_by_client)
         working_peers = _find_working_tunnels(daemon, peers_to_test, mtu, has_moved=has_moved)
@@ -129,20 +134,21 @@ def observe(
     clients_of_own_subnets = []
     carrier_names = {}
     for client, peers in peers_by_client.items():
-        if _is_stranded(peers, working_peers):
+        if not _has_working_tunnel(peers, working_peers):
             clients_without_tunnel.append(client)
-        if _is_advertised(status, client.local):
+        if _is_in_own_subnet(status, client.local):
             clients_of_own_subnets.append(client)
         if peers:
             carrier_names[client] = peers[0].name  # for messages, which name only one peer
 
+    has_answered_gossip_ping = any(peer.state == "alive" and peer.rtt_ms is not None for peer in working_peers.values())
     return Observation(
         routes=routes,
         stranded=clients_without_tunnel,
         advertised=clients_of_own_subnets,
         carriers=carrier_names,
         has_tunnel=bool(working_peers),
-        has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working_peers.values()),
+        has_gossip=has_answered_gossip_ping,
         problems=_list_problems(status, ignored_subnets={str(net) for net in guest_nets}),
         gossip_addr=status.node.gossip_addr,
     )
@@ -188,11 +194,11 @@ def _find_working_tunnels(
     return working
 
 
-def _is_stranded(carriers: Iterable[ListedPeer], working: Collection[Name]) -> bool:
-    return not any(peer.name in working for peer in carriers)
+def _has_working_tunnel(peers: Iterable[ListedPeer], working_names: Collection[Name]) -> bool:
+    return any(peer.name in working_names for peer in peers)
 
 
-def _is_advertised(status: NodeStatus, address: Address) -> bool:
+def _is_in_own_subnet(status: NodeStatus, address: Address) -> bool:
     return any(address in route.subnet for route in status.routes)
 
 
