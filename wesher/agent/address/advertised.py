@@ -113,13 +113,15 @@ class AddressAdvertiser:
 
         self._replacement: Address | None = None  # the better address that the last check has found, if any
         self._same_result_count = 0  # how many checks in a row have had that result, even if it is None
+        # How many checks must agree before this node gives up an address at which members still reach it.
         self._checks_needed_if_reached = rng.randint(MIN_CONFIRMATIONS, MAX_CONFIRMATIONS)
 
-        # For `_discover_on_link`.
+        # When to search the local link for members next, while none is live.
         self._backoff = Backoff(rng, MAX_DELAY_AFTER_LEAVE_S)
         self._discover_at = monotonic()
 
-        # An address set by --advertise-addr may belong to a router, and then it is no fault that the host lacks it.
+        # Whether to report a problem if the host lacks the advertised address. An address from --advertise-addr that
+        # the host lacks from the start is no problem, because it may belong to a router.
         self._should_have_address = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
         self._update_alternate()
 
@@ -146,12 +148,14 @@ class AddressAdvertiser:
         """
         current = describe_address(self._node.identity)
         is_on_host = is_of_this_host(current.ip)
-        is_reached = is_on_host and current.is_reached
+        is_reached = is_on_host and current.is_reached  # members can still reach this node at the current address
+
         replacement = None
         if self._should_compare_addresses(current.ip, is_on_host=is_on_host, is_reached=is_reached):
             replacement = self._find_replacement(current)
 
-        if self._should_have_address and not is_on_host and replacement is None:
+        has_lost_address = self._should_have_address and not is_on_host
+        if has_lost_address and replacement is None:
             self.problem = Fault.ADDRESS_LOST.encode(current.ip)
         else:
             self.problem = ""

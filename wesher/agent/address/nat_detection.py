@@ -111,6 +111,7 @@ class NatDetector:
         referrals = await self._ask_and_advertise(addresses[:MAX_ASKED])
 
         if referrals and not self._has_answer:
+            # If answers differ, the farthest member's answer counts, so prefer the far ones.
             self._rng.shuffle(referrals)  # for a random order among those that are equally far
             farthest_first = sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)
             await self._ask_and_advertise(farthest_first[:MAX_ASKED])
@@ -223,19 +224,22 @@ class NatDetector:
             candidates += self._list_askable_addresses(member)
         self._asked_member_ips.intersection_update(candidates)
 
-        # The sort below keeps this random order within a rank, so this node doesn't keep asking a member that lies.
+        # Equally good addresses stay in this random order, so this node doesn't keep asking a member that lies.
         self._rng.shuffle(candidates)
 
-        # Put one public contact from --join first within its rank, for the contact's sake. A hostile member could lie
-        # to the contact about the contact's own public address, and the contact would then advertise a wrong one. Our
-        # request says which address we have dialled, so it tells the contact the right one again.
-        contacts = self._drop_revoked(await self._resolve_contacts())
-        public_contacts = [
-            ip for ip in contacts if not is_private(ip) and not is_of_this_host(ip) and self._has_route(ip)
-        ]
+        # Put one public contact first among its equals. That is for the contact's sake:
+        # 1. A hostile member lies to the contact about the contact's public address.
+        # 2. The contact advertises that wrong address.
+        # 3. Our request names the address that we have dialled, so the contact learns the right one again.
+        public_contacts = await self._list_public_contacts()
         if public_contacts:
             candidates.insert(0, public_contacts[0])
         return sorted(candidates, key=self._rank, reverse=True)
+
+    async def _list_public_contacts(self) -> list[Address]:
+        """Return the public addresses of the contacts from --join that this node can ask."""
+        contacts = self._drop_revoked(await self._resolve_contacts())
+        return [ip for ip in contacts if not is_private(ip) and not is_of_this_host(ip) and self._has_route(ip)]
 
     async def _resolve_contacts(self) -> list[Address]:
         return [contact.ip for contact in await resolve_contacts(self._config, self._gossip.dialler)]
@@ -252,6 +256,8 @@ class NatDetector:
 
         # Only live members are marked as asked. Any other node may not be up yet, so it must be asked again later.
         self._asked_member_ips.update(ip for ip in addresses if self._is_advertised_by_member(ip))
+
+        # A node that isn't approved yet must ask again once it has its certificate (see `_can_join_without_asking`).
         has_certificate = bool(self._local_node.ownership.chain)
         self._has_asked_without_certificate = not has_certificate
 
@@ -260,13 +266,16 @@ class NatDetector:
         identity = self._node.identity
         facts = self._gather_facts()
         self._apply(judge_answers(identity, self._findings, answers, facts))
+        # Whatever the answers say, hide a private address if the asked addresses show that the mesh spans the Internet.
         self._apply(judge_neighbours(identity, self._findings, addresses, facts))
         return referrals
 
     async def _collect_answers(self, addresses: Sequence[Address]) -> tuple[list[AddressAnswer], list[Address]]:
-        """Send an address request to all `addresses` at once, and return the conclusive answers and the referrals.
+        """Ask all `addresses` at once to call this node back. Return the conclusive answers, and the referrals (the
+        addresses in the member lists that Go nodes send instead of an answer).
 
-        Stop waiting as soon as an answer has arrived that the remaining ones can't overrule.
+        If answers differ, the farthest member's answer counts. Stop waiting once no outstanding answer could overrule
+        the latest one.
         """
         identity = self._node.identity
         farthest = max(self._measure_distance(ip) for ip in addresses)
@@ -289,9 +298,9 @@ class NatDetector:
                     continue
                 answers.append(answer)
                 if is_final(answer, farthest, identity.own_ip, is_of_this_host):
-                    break  # a successful callback that no other answer can beat
+                    break  # one of the farthest members has reached this node
                 if outranks_all(answer, pending, identity.own_ip):
-                    break  # all pending members are nearer, so their answers would count less
+                    break  # reached or not, the members that have yet to answer are all nearer than this one
         finally:
             for task in tasks:
                 task.cancel()

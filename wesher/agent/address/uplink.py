@@ -11,9 +11,11 @@ has lost an address, or has been offline or asleep for a while. The wall clock p
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from math import inf
 from typing import Final, Protocol
 
+from privhelper.addressing import Address
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.common.host.addresses import find_default_route_sources, is_of_this_host
@@ -91,9 +93,9 @@ class UplinkMonitor:
         return not (is_pending or is_settling or self._node.health_score > 0)
 
     def _check(self) -> None:
-        """Report to `on_connected` if the host seems to have reconnected or moved.
+        """Call `on_connected` (a "report") if the host seems to have reconnected or moved.
 
-        To tell, compare the source addresses of its default routes with those at the last check that found any.
+        The sign of a move is that the source addresses of the host's default routes have changed.
         """
         now = uptime()
         sources = find_default_route_sources()
@@ -102,12 +104,8 @@ class UplinkMonitor:
             self._is_report_due = True
             return
 
-        # Any change of the sources is reported. The report also says whether the host was away, which is the case if
-        # a former source is gone from the host, or if the host hasn't been seen online for a while.
-        has_lost_address = any(source not in sources and not is_of_this_host(source) for source in self._sources)
-        was_offline_or_asleep = now >= self._online_at + MIN_ABSENCE_S
-        if has_lost_address or was_offline_or_asleep:
-            self._was_away = True
+        if self._has_been_away(sources, now):
+            self._was_away = True  # stays set until the report has passed it on
         if self._was_away or sources != self._sources:
             self._is_report_due = True
         self._online_at = now
@@ -115,6 +113,13 @@ class UplinkMonitor:
 
         if self._is_report_due:
             self._report_unless_rate_limited(now)
+
+    def _has_been_away(self, sources: Collection[Address], now: float) -> bool:
+        """Return whether the host has lost one of its former source addresses, or has been offline or asleep."""
+        dropped_sources = [source for source in self._sources if source not in sources]
+        has_lost_address = not all(is_of_this_host(source) for source in dropped_sources)
+        was_offline_or_asleep = now >= self._online_at + MIN_ABSENCE_S
+        return has_lost_address or was_offline_or_asleep
 
     def _report_unless_rate_limited(self, now: float) -> None:
         """Call `on_connected`, and clear the hint. If the rate limit forbids that, leave the hint for a later check.
