@@ -175,7 +175,7 @@ class ControlServer:
         else:
             status, answer = await self._handle_query(request, path)
 
-        if isinstance(answer, Iterator):
+        if isinstance(answer, Iterator):  # the answer is a stream
             if self._open_streams < MAX_STREAMS:
                 deadline.reschedule(None)
                 await self._send_stream(connection, reader, writer, answer)

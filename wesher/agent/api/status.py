@@ -143,8 +143,8 @@ def _select_status_entries(
 ) -> list[Mapping[str, Any]]:
     """Return the `members` that the status shows: those in gossip, and the failed ones that matter.
 
-    A failed member is shown if it is permanent (not admitted by a token), or the gateway of one of the `subnets`. None
-    is shown while one of this node's `problems` keeps it from even trying to reach the members.
+    A failed member matters if it is permanent, or is the gateway of one of the `subnets`. But all failed members are
+    left out while one of this node's `problems` keeps it from even trying to reach them.
     """
     gateways = {subnet["gateway"] for subnet in subnets}
     is_trying_to_connect = not any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
@@ -152,7 +152,8 @@ def _select_status_entries(
     entries = []
     for entry in members:
         if entry["state"] == "failed":
-            is_shown = is_trying_to_connect and (entry["token"] is None or entry["name"] in gateways)
+            is_permanent = entry["token"] is None  # a token admits a member only for a while
+            is_shown = is_trying_to_connect and (is_permanent or entry["name"] in gateways)
         else:
             is_shown = entry["in_gossip"]
         if is_shown:
@@ -368,14 +369,11 @@ def _build_member_entry(
     """Return one node's entry in the answer to `wesher members`."""
     member = records.member
     meta = decode_or_none(records.metadata)
+    fallback_peer = _find_fallback_peer(records)  # supplies the address and key if `meta` is None
 
-    # Without metadata, the address and key come from the retained tunnel, or from a certificate if that is all we have.
-    fallback_peer = records.peer
-    if records.is_absent and records.certificate is not None:
-        fallback_peer = records.certificate.as_peer()
-
+    # `since_s` is how long the node has been in its present state.
     last_seen_s = _measure_last_seen(records.saved, seconds_since_2020)
-    if member is None:
+    if member is None:  # gossip doesn't know the node
         since_s = last_seen_s
         incarnation = None
     else:
@@ -397,6 +395,13 @@ def _build_member_entry(
         "last_seen_s": 0.0 if records.is_live else last_seen_s,
         "in_gossip": member is not None,
     }
+
+
+def _find_fallback_peer(records: _NodeRecords) -> Peer | None:
+    """Return the peer that the node's certificate describes if nothing else is known, or else the retained peer."""
+    if records.is_absent and records.certificate is not None:
+        return records.certificate.as_peer()
+    return records.peer
 
 
 def _measure_last_seen(saved: SavedNode | None, seconds_since_2020: int) -> float | None:
@@ -505,16 +510,20 @@ def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Map
 def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, float | None] | None) -> dict[str, Any]:
     """Return whether the tunnel is direct or relayed, why, and the seconds until a direct path may be tried again.
 
-    `tunnel` is the result of `_build_tunnel_fields`. `traversal` is the state of hole punching, which is only needed if
-    both ends are hidden: why the tunnel would be relayed, and the seconds until the next attempt.
+    `tunnel` is the result of `_build_tunnel_fields`. `traversal` is the state of hole punching: why the tunnel would be
+    relayed, and the seconds until the next attempt. It is None unless both ends are hidden behind NAT or a firewall.
     """
-    if tunnel["relay"] is not None:
+    is_relayed = tunnel["relay"] is not None
+    if is_relayed:
         if traversal is None:  # NAT is not the obstacle, so something must be blocking WireGuard's packets
             return _make_path_fields("relayed", RelayReason.BLOCKED.value)
         reason, retry_s = traversal
         return _make_path_fields("relayed", reason.value, retry_s)
-    if tunnel["endpoint"] is None:
+
+    if tunnel["endpoint"] is None:  # there is neither a relay nor a direct path
         return _make_path_fields(path=None, reason=None)
+
+    # The tunnel is direct, or is trying to be.
     if traversal is None:  # one end accepts connections, so no hole has to be punched
         return _make_path_fields("direct", "reachable")
     reason, _ = traversal

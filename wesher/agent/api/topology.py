@@ -65,6 +65,7 @@ class TopologyQuery:
     async def _query_members(self) -> dict[str, ViewQueryFinished]:
         """Ask the selected members for their views, a few at a time, and give up on the rest after QUERY_TIMEOUT_S."""
         chosen = self._select_members()
+        # Each member starts out as timed out, and its query overwrites that when it finishes.
         views = {member.name: ViewQueryFinished(member.endpoint, "no answer in time") for member in chosen}
         slots = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
 
@@ -178,19 +179,22 @@ def build_graph(
     own_view = ViewQueryFinished(me.endpoint, nodes=own_entries, handshakes=tuple(own_handshakes))
     all_views = {**views, me.name: own_view}
 
-    # Other members may list live nodes that this one doesn't know. A hostile member could invent any number of those,
-    # so only MAX_UNKNOWN_NAMES are included.
-    present_names = {member.name for member in known_members if member.state is not NodeState.LEFT}
-    expected_names = present_names | all_views.keys()
-    unknown_names = sorted(_list_live_names(all_views.values()) - expected_names)
-    names = sorted(expected_names.union(unknown_names[:MAX_UNKNOWN_NAMES]))
+    member_names = {member.name for member in known_members if member.state is not NodeState.LEFT}
+    observer_names = set(all_views)
+    known_names = member_names | observer_names
+
+    # Other members may list live nodes that this one doesn't know. A hostile member could invent any number of names,
+    # so only MAX_UNKNOWN_NAMES are shown.
+    unknown_names = sorted(_list_live_names(all_views.values()) - known_names)
+    shown_unknown_names = unknown_names[:MAX_UNKNOWN_NAMES]
+    names = sorted(known_names.union(shown_unknown_names))
 
     return {
         "from": me.name,
         "names": names,
-        "observers": [_build_observer_entry(name, all_views[name], names) for name in sorted(all_views)],
-        "not_asked": len(present_names - all_views.keys()),
-        "names_left_out": len(unknown_names[MAX_UNKNOWN_NAMES:]),
+        "observers": [_build_observer_entry(name, all_views[name], names) for name in sorted(observer_names)],
+        "not_asked": len(member_names - observer_names),
+        "names_left_out": len(unknown_names) - len(shown_unknown_names),
     }
 
 
