@@ -187,7 +187,7 @@ class Agent:
                 await self._announce_leave_unless_name_taken()
         except AddressGone:
             # Without a leave, members would keep the old address until they declare this node failed.
-            self.core.gossip.unbind()
+            self.core.gossip.unbind()  # the bound socket can no longer send, so switch to an unbound one
             await self._announce_leave_unless_name_taken()
             raise
         finally:

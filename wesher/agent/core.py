@@ -168,10 +168,10 @@ class Core:
             trim_caches(len(members), is_signed)
 
     def on_event(self, event: Event) -> None:
-        """Update the known nodes, and schedule a save and a check of the metadata format where `event` needs them."""
+        """Keep the known nodes and the state file up to date with a gossip event."""
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
-                self.local_node.on_members_changed()
+                self.local_node.on_members_changed()  # schedules a save and a check of the metadata format
             case MemberForgotten(name):
                 self.known_nodes.forget(name)
                 self.local_node.on_members_changed()

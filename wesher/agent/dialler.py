@@ -54,26 +54,27 @@ class Dialler:
 
 
 async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint, other: Endpoint) -> None:
-    """Connect to `preferred` or `other`, and use the first connection that is made. Raise OSError if that yields none.
+    """Connect to `preferred` or `other`, and use the first connection that is made.
 
-    `other` is tried as soon as `preferred` has failed, or has not connected within HEAD_START_S.
+    `other` is tried as soon as `preferred` has failed, or has not connected within HEAD_START_S. Raise OSError if both
+    fail, or if the first connection fails while it is being set up.
     """
     race = _ConnectionRace(make_protocol)
     attempts = [asyncio.create_task(race.attempt(preferred))]
     try:
         await asyncio.wait(attempts, timeout=HEAD_START_S)
-        if race.winner is None:
+        if race.first_connected is None:
             attempts.append(asyncio.create_task(race.attempt(other)))
         for finished in asyncio.as_completed(attempts):
-            has_won = await finished
-            if has_won:
+            is_connection_ready = await finished
+            if is_connection_ready:
                 return
     finally:
         for task in attempts:
             task.cancel()
 
-    if race.winner is not None:  # it was the first to connect, but failed right afterwards
-        raise race.errors[race.winner]
+    if race.first_connected is not None:  # that connection has failed while it was being set up
+        raise race.errors[race.first_connected]
     raise race.errors[preferred]
 
 
@@ -82,22 +83,22 @@ class _ConnectionRace:
 
     def __init__(self, make_protocol: ProtocolFactory) -> None:
         self._make_protocol = make_protocol
-        self.winner: Endpoint | None = None
+        self.first_connected: Endpoint | None = None
         self.errors: dict[Endpoint, OSError] = {}
 
     async def attempt(self, to: Endpoint) -> bool:
-        """Connect to `to`, and return whether that has won the race. A failure is recorded in `errors`."""
+        """Connect to `to`, and return whether that was the first connection and is ready. Failures go to `errors`."""
         try:
             await asyncio.get_running_loop().create_connection(lambda: self._on_connected(to), str(to.ip), to.port)
         except OSError as error:
             self.errors[to] = error
             return False
-        return self.winner == to
+        return self.first_connected == to
 
     def _on_connected(self, to: Endpoint) -> asyncio.BaseProtocol:
-        if self.winner is not None:  # both connected within one iteration of the event loop
+        if self.first_connected is not None:  # both connected within one iteration of the event loop
             return HangUp()
-        self.winner = to
+        self.first_connected = to
         return self._make_protocol()
 
 
