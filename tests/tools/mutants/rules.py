@@ -147,7 +147,7 @@ SETS: Final = {
             "Streams._encode_request: * and * -> exchange.purpose is StreamPurpose.JOIN": "a join has an endpoint",
             "Streams._on_answer: * -> do_members_differ or do_revocations_differ": "a push/pull has an endpoint",
             "_Client.pause: now < until -> now <= until": "a pause that is over has no effect",
-            "_handle_reply: * is not None and * -> * == *": "a stream ping always has its probe",
+            "_check_type_and_record_ack: * is not None and * -> * == *": "a stream ping always has its probe",
         },
     ),
     "keys": Rules(

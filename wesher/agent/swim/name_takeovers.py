@@ -93,14 +93,11 @@ class NameTakeovers:
         return names
 
     def on_holder_answered(self, name: str, now: float, *, is_current: bool = True) -> Alive | None:
-        """Record that the member that holds `name` has answered a probe of its old address.
+        """Record that the member that holds `name` has answered a probe of its old address. Return the takeover's
+        announcement if the caller is to accept it now, and otherwise None.
 
-        Return the takeover's announcement if the caller is to accept it now, and otherwise None. There are two cases:
-
-        - The takeover is for the holder's own endpoint, so it comes from the holder, which has rejoined. At
-          REQUIRED_ANSWERS answers, remove the takeover and return its announcement. Only answers with `is_current`
-          count: their probe carried the holder's latest leave or death, which the holder could have refuted.
-        - In any other case, schedule another probe, or drop the takeover if it would expire before that probe."""
+        `is_current` says whether the probe carried the holder's latest leave or death. Only then has the holder had the
+        chance to refute it, so only then does the answer count."""
         takeover = self._takeovers.get(name)
         if takeover is None:
             return None
@@ -108,8 +105,10 @@ class NameTakeovers:
         if is_current:
             takeover.answers += 1
         if takeover.is_same_endpoint and takeover.answers == REQUIRED_ANSWERS:
+            # The holder has refuted nothing, and the takeover is for its own endpoint. So the holder has rejoined.
             return self.pop_pending(name)
 
+        # Probe the old address again later, or drop the takeover if it would have expired by then.
         takeover.probe_at = now + self._retry_after
         if takeover.probe_at >= takeover.expires_at:
             del self._takeovers[name]

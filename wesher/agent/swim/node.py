@@ -543,20 +543,21 @@ class Node:
     ) -> bool:
         """Handle a packet that arrived at the address `local_ip` of this host, and return False if it is unreadable.
         Errors are counted, and never raised."""
-        is_for_link = local_ip in ALL_ON_LINK.values()
-        if is_for_link and source == Endpoint(self.identity.own_ip, self.identity.port):
+        is_broadcast = local_ip in ALL_ON_LINK.values()
+        if is_broadcast and source == Endpoint(self.identity.own_ip, self.identity.port):
             return True  # the kernel also delivers a broadcast to its sender
 
         gossip_key = None
         try:
             plain = decrypt_datagram(data, self.keyring)
-            if self._door is not None:
+            if self._door is not None:  # the mesh has an owner, so a member's packet comes in an envelope
                 letter = self._door.admit_datagram(plain, now)
                 if letter is None:
                     self._on_stranger_datagram(plain, source, now, local_ip)
                     return True
                 if self._door.is_news(letter):
-                    self._events.append(StatementsReceived(letter.chain[-1:]))  # the one that an owner has signed
+                    owner_statements = letter.chain[-1:]  # the sender's certificate, or the token that has signed it
+                    self._events.append(StatementsReceived(owner_statements))
                 plain = letter.message
                 gossip_key = letter.gossip_key
             packet = decode_packet(plain)
@@ -568,7 +569,7 @@ class Node:
             self.counters[damage.code] += 1
 
         self.heard_at = now
-        if is_for_link:
+        if is_broadcast:
             self._maybe_join_link_sender(source, now)
         else:
             self.identity.record_reached_at(local_ip)
@@ -580,18 +581,18 @@ class Node:
     ) -> None:
         """Handle the messages of a member's packet. Skip any pings beyond MAX_PINGS_PER_PACKET, and stop once
         MAX_UNSIGNED_NODES of its announcements have been refused as not signed."""
-        # The packet that answers a hidden node's ping may show that the sender has restarted. A stranger can replay old
-        # packets, so that counts only if a probe is waiting for the ack. Check now, as handling the ack ends the probe.
+        # A hidden node learns that a member has restarted from the packet with that member's ack. A stranger can replay
+        # old packets, so a probe must be waiting for the ack. Check before the loop, where the ack ends the probe.
         is_answer_to_hidden_node = self.identity.is_hidden and self._has_awaited_ack(messages)
 
-        pings = 0
+        ping_count = 0
         unsigned_before = self.counters["not signed"]  # `Membership` counts each announcement that it refuses
         for message in messages:
             if self.counters["not signed"] - unsigned_before >= MAX_UNSIGNED_NODES:
                 break
             if isinstance(message, (Ping, IndirectPing)):
-                pings += 1
-                if pings > MAX_PINGS_PER_PACKET:
+                ping_count += 1
+                if ping_count > MAX_PINGS_PER_PACKET:
                     self.counters["too many pings"] += 1
                     continue
             self._on_message(message, sender, now, local_ip)

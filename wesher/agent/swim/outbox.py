@@ -217,8 +217,11 @@ class Outbox:
         return _MAX_PAYLOAD_BYTES - self._door.overhead
 
     def _send_packet(self, to: Recipient, parts: Sequence[bytes], at: Endpoint | None = None) -> None:
-        """Send the encoded messages `parts` in one datagram, in an envelope if the recipient has a gossip key. It goes
-        to the endpoint `at`, or else to wherever the address book reaches the recipient."""
+        """Send the encoded messages `parts` in one datagram, to the endpoint `at` or else to wherever the address book
+        reaches the recipient.
+
+        In a mesh with an owner, the messages are sealed in an envelope for the recipient's gossip key. Without such a
+        key, they are sent as they are if `--unsigned` is set, and dropped otherwise."""
         endpoint, gossip_key = self.address(to)
         plain = join_parts(parts)
         if self._door is not None:
@@ -233,7 +236,7 @@ class Outbox:
             destination = self._address_book.locate_for_datagrams(to)
         else:
             destination = self.locate(endpoint)
-        self.send_unsealed(destination, plain)
+        self.send_unsealed(destination, plain)  # adds only the cluster key's encryption; any envelope is in `plain`
 
     def _compute_retransmit_limit(self) -> int:
         return retransmit_limit(self._config.retransmit_mult, len(self._members))

@@ -195,24 +195,25 @@ class Prober:
     def _record_ack(self, probe: Probe, ack: Ack, source: Endpoint, now: float) -> None:
         """Record what an ack shows about the probed member: its round trip, its cluster key, whether it answers
         directly, and whether it is idle."""
-        # An ack is in time if no intermediary has been asked yet. Asking them sets `indirect_ping_at` to infinity.
-        is_in_time = probe.indirect_ping_at < inf
-        # An ack in time counts as coming from the pinged address. A later one may be an intermediary's, so check it.
-        is_from_its_address = is_in_time or self._is_from_member(probe.name, source)
-        # A hidden member's direct ack comes from another address, its router's. Such an ack is recognised by its
-        # payload, which intermediaries don't forward.
-        is_direct = is_from_its_address or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
+        # Once intermediaries have been asked to ping the member, an ack may be one that they have forwarded. Until
+        # then, any ack counts as the member's own.
+        is_before_intermediaries = probe.indirect_ping_at < inf  # `advance` sets it to infinity when it asks them
+        is_from_pinged_ip = is_before_intermediaries or self._is_from_member(probe.name, source)
+
+        # A hidden member's own ack comes from its router, and not from the pinged address. It is recognised by its
+        # payload instead, because intermediaries don't forward payloads.
+        is_direct = is_from_pinged_ip or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
 
         if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
-            self.round_trips.record(probe.name, now - probe.sent_at, is_late=not is_in_time)
-            if is_in_time:  # an intermediary could have forged a later ack
+            self.round_trips.record(probe.name, now - probe.sent_at, is_late=not is_before_intermediaries)
+            if is_before_intermediaries:  # an intermediary could have forged a later ack
                 self.working_keys[probe.name] = probe.key
         self._update_missed_pings(probe.name, answered_directly=is_direct)
-        self._record_for_admission(probe, answered=is_from_its_address)
+        self._record_for_admission(probe, answered=is_from_pinged_ip)
 
-        self._schedule.on_ack(probe.name, is_idle=is_in_time and ack.payload == IDLE_PAYLOAD)
+        self._schedule.on_ack(probe.name, is_idle=is_before_intermediaries and ack.payload == IDLE_PAYLOAD)
         is_round_robin = probe.purpose is ProbePurpose.ROUND_ROBIN
-        if is_in_time and is_round_robin and not self._has_detour(probe.name):
+        if is_before_intermediaries and is_round_robin and not self._has_detour(probe.name):
             self._schedule.on_answered_in_turn(probe.name, now)
 
     def is_awaited(self, seq_no: int) -> bool:
@@ -260,27 +261,27 @@ class Prober:
         """Register a probe and its deadlines. The caller sends the ping."""
         seq_no = self._new_seq_no()
 
-        length_s = self._config.probe_interval * self._config.probe_overlap
-        deadline = now + self.awareness.scale(length_s)
+        usual_length_s = self._config.probe_interval * self._config.probe_overlap
+        length_s = self.awareness.scale(usual_length_s)  # longer if this node's health score is bad
         if purpose is ProbePurpose.NAME_TAKEOVER:
-            # A member's move often cuts this node off, which ruins its health score, so limit the effect of that.
-            deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length_s)
+            # When a member moves, this node is often cut off, and its health score gets very bad. Cap the length, so
+            # that the takeover isn't held up for long.
+            length_s = min(length_s, MAX_TAKEOVER_SCALE * usual_length_s)
 
-        # A distant member gets more time (round_trips.py).
-        lag = self.get_lag(member.name)
-        indirect_ping_at = now + self._config.probe_timeout + lag
+        # A distant member gets extra time, its lag (round_trips.py).
+        measured_lag = self.get_lag(member.name)
+        deadline_lag = measured_lag
         if purpose.is_regular:
-            # After a failed probe, the real lag may exceed the measured one. Only the deadline allows for that.
-            lag = max(lag, self.round_trips.get_possible_lag(member.name))
-        deadline += _ROUND_TRIPS_PER_PROBE * lag
+            # After a failed probe, the member's real lag may exceed the measured one.
+            deadline_lag = max(measured_lag, self.round_trips.get_possible_lag(member.name))
 
         probe = Probe(
             purpose=purpose,
             name=member.name,
             incarnation=member.incarnation,
             seq_no=seq_no,
-            indirect_ping_at=indirect_ping_at,
-            deadline=deadline,
+            indirect_ping_at=now + self._config.probe_timeout + measured_lag,
+            deadline=now + length_s + _ROUND_TRIPS_PER_PROBE * deadline_lag,
             sent_at=now,
             key=self._outbox.primary_key,
         )
@@ -385,22 +386,25 @@ class Prober:
     # --- pings from other members
 
     def on_ping(self, ping: Ping, sender: Correspondent, now: float) -> None:
-        """Answer a ping, unless it is for another node. A hidden sender may get news along with the ack."""
+        """Answer a ping, unless it is for another node. A hidden sender may get one more message with the ack, and a
+        sender that has been missing this node's pings may be pinged back."""
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
 
-        payload = b""  # in which a hidden node tells a public member whether it is idle
-        if self._identity.is_hidden and ping.source_addr:  # only a public member's ping has a source address
-            payload = self._schedule.on_pinged(ping.source_node, now)
+        public_sender_addr = ping.source_addr  # a hidden sender leaves this field empty
+        if self._identity.is_hidden and public_sender_addr:
+            payload = self._schedule.on_pinged(ping.source_node, now)  # says whether this node is idle
+        else:
+            payload = b""
         ack = Ack(ping.seq_no, payload)
 
         source = sender.endpoint
         to = sender._replace(endpoint=self._get_reply_endpoint(ping, source))
         news = self._take_news_for_hidden(ping, source)
-        if to.endpoint.ip == source.ip:
+        if to.endpoint.ip == source.ip:  # reply along the path that the ping took
             self._outbox.send_exactly(to, ack, *news)
-        else:  # `to` is the sender's advertised address, for which the address book may know a detour
+        else:  # reply to the sender's advertised address, or to wherever the address book reaches it instead
             self._outbox.send_only(to, ack, *news)
 
         # If the sender has been missing this node's pings, it may be reachable where its own ping came from.
@@ -427,24 +431,25 @@ class Prober:
         self._outbox.send_unsealed(to, encode(Ack(ping.seq_no)))
 
     def _take_news_for_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
-        """Return the message, if any, to add to the ack for `ping`. There is one if the sender is a hidden member that
-        this node doesn't know as alive, or can't reach. While such a member's tunnels are down, nothing gets through to
-        it except the answer to its own ping."""
+        """Return a list of at most one message to add to the ack for `ping`, and count it against the sender's limit.
+
+        While a hidden member's tunnels are down, only the ack to its own ping gets through to it. So the ack carries a
+        message for a hidden sender that isn't listed as alive here, or that has just become unreachable."""
         name = ping.source_node
         is_from_hidden = name and not ping.source_addr  # see `Identity.get_source_fields`
         if not is_from_hidden:
             return []
 
-        # A member that has missed MAX_MISSED_PINGS direct pings is accused, so that it reopens its tunnel to this node.
-        # The test is `==` on purpose: if the misses go on, the cause may be a closed port, which the member can't fix.
+        # An unreachable member is told that it is suspected, which makes it reopen its tunnel to this node. The test is
+        # `==`, so that this stops at the next miss: the cause may then be a closed port, which the member can't fix.
         has_become_unreachable = self.missed_pings[name] == MAX_MISSED_PINGS
         known = self._members.get(name)
         is_alive = known is not None and known.state is NodeState.ALIVE
         if is_alive and not has_become_unreachable:
             return []
 
-        # Pings can be replayed, so only a few of these answers go out per member and probe interval. Each source
-        # address gets just one, so that an attacker cannot use them all up.
+        # An attacker can replay pings, so a member gets only a few such messages per probe interval. Each source
+        # address gets just one of them, so that replays from one address leave some for the real member.
         informed_ips = self._informed[name]
         if source.ip in informed_ips or len(informed_ips) >= MAX_INFORMED_ADDRESSES:
             return []

@@ -100,21 +100,23 @@ class ProbeSchedule:
     def _take_public_turn(self, now: float) -> tuple[Member | None, bool]:
         """Do `take_turn` for a public node: return the member to probe, if any, and whether a new round has begun.
 
-        A hidden member's turn is skipped if its watcher, the public member that probes it regularly, covers it."""
+        Each hidden member may have a watcher, a public member that probes it regularly. This node skips the hidden
+        members whose probes it can leave to their watchers ("covered" members)."""
         own_name = self._identity.name
         member, is_new_round = self._members.next_probe(own_name)
 
-        # Advance to a member that no watcher covers, but give up after two skips for each watched member. The search
-        # can meet a member twice: at the end of one round, and again in the next.
-        for _ in range(2 * len(self._watcher_by_name)):
+        # Skip ahead to the first member that isn't covered. A covered member can come up twice on the way: at the end
+        # of this round, and again in the next.
+        max_skips = 2 * len(self._watcher_by_name)
+        for _ in range(max_skips):
             if member is None or not self._is_covered_by_watcher(member, now):
                 break
             member, has_wrapped = self._members.next_probe(own_name)
             if has_wrapped:
                 is_new_round = True
 
-        # If the search has given up, it has stopped at a covered member. Skip that member too if it is idle and this
-        # node has no news for it. Otherwise it is probed in spite of its watcher.
+        # If the skips have run out, `member` may still be covered. It is probed anyway, with one exception: it is idle,
+        # and this node has no news for it.
         if member is not None and member.name in self._idle_names and self.needs_no_contact(member, now):
             return None, is_new_round
         return member, is_new_round

@@ -155,7 +155,7 @@ class Streams:
     ) -> ActiveStream | None:
         """Register a stream to `to` and have the agent connect it, or return None if too many are open. Its request is
         sent once it is connected. With `is_exact`, take no detour (swim/address_book.py)."""
-        stream = self._stream_table.dial(purpose, to.endpoint, now, probe, key, request)
+        stream = self._stream_table.dial(purpose, to.endpoint, now, probe, key, report_request=request)
         if stream is None:
             self._counters["too many streams"] += 1
             return None
@@ -210,15 +210,16 @@ class Streams:
         return failures
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
-        """Send the request that the stream was dialled for, or a knock in its place."""
+        """Set the deadline for the answer, and send the request that the stream was dialled for. If the stream is a
+        knock, ask for the other node's certificate instead (swim/door.py)."""
         is_probe_ping = exchange.probe is not None
-        if not is_probe_ping:  # the flag only serves to explain a failure, and a ping's failure isn't reported
+        if not is_probe_ping:  # `is_request_sent` is for reporting failures, and a ping's failure isn't reported
             exchange.is_request_sent = True
 
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             exchange.deadline = now + ADDRESS_CHECK_TIMEOUT_S
         elif isinstance(exchange.report_request, AddressRequest):
-            exchange.deadline = now + CALLBACK_TIMEOUT_S
+            exchange.deadline = now + CALLBACK_TIMEOUT_S  # the other node dials this one back before it answers
         elif exchange.purpose is not StreamPurpose.PING:  # a ping keeps the deadline of its probe
             exchange.deadline = now + self._config.stream_timeout
 
@@ -253,23 +254,25 @@ class Streams:
         return self._outbox.encode_push_pull(join=False, user_state=user_state)
 
     def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
-        """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
-        the reply is deferred. An unreadable message closes it too. Return what `Node` must merge or report."""
+        """Add `data` to the stream's incoming message, and return what `Node` must merge or report.
+
+        Once the message is complete, handle it: as a request if the other node has dialled, and otherwise as the answer
+        to this node's request. If it is unreadable, close the stream."""
         exchange = self._stream_table[stream]
-        is_served = exchange.purpose is StreamPurpose.SERVE
-        if is_served:
+        is_request = exchange.purpose is StreamPurpose.SERVE
+        if is_request:
             self._server.rate_limit.count(exchange.source, len(data))
 
         try:
             plain = exchange.reader.decrypt(data)
             if plain is None:  # the message isn't complete yet
-                return self._close_overfull_stream()
-            if is_served:
+                return self._enforce_buffer_limit()
+            if is_request:
                 return list(self._server.read_request(stream, exchange, plain, now))
             return self._read_answer(stream, exchange, plain, now)
         except WireError as error:
             self._counters[error.code] += 1
-            if is_served:
+            if is_request:
                 # The text is fixed, so that a sender without the key learns no details.
                 self._outbox.send_stream(stream, encode(ErrorReply("message could not be read")))
             has_other_key = error.code == Reason.UNDECRYPTABLE
@@ -280,11 +283,11 @@ class Streams:
     def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
         """Handle the decrypted answer to this node's request, and return what `Node` must merge or report. It comes
         from a member, or from a door that takes this node for a stranger. Raise WireError if it is malformed."""
-        # Verifying the signatures in a door's answer is expensive. A stranger could make this node run address checks,
-        # and reply to each with a door's answer. So in an address check, such a reply isn't treated as one.
+        # Address checks ignore a door's answer. Otherwise a stranger could ask for many address checks, and reply to
+        # each with a door's answer, whose signatures are expensive to verify.
         if is_door_answer(plain) and exchange.purpose is not StreamPurpose.ADDRESS_CHECK:
             return self._on_door_answer(stream, exchange, plain, now)
-        if self._door is None:
+        if self._door is None:  # the mesh has no owner, so answers have no envelope
             return self._on_answer(stream, exchange, exchange.reader.decode(plain), now)
 
         letter = self._door.admit_answer(plain, exchange.gossip_key, exchange.request_nonce)
@@ -294,7 +297,8 @@ class Streams:
         exchange.chain = letter.chain
         results: list[StreamResult] = []
         if self._door.is_news(letter):
-            results.append(StatementsReceived(letter.chain[-1:]))  # the one that an owner has signed
+            owner_statements = letter.chain[-1:]  # the sender's certificate, or the token that has signed it
+            results.append(StatementsReceived(owner_statements))
         results += self._on_answer(stream, exchange, exchange.reader.decode(letter.message), now)
         return results
 
@@ -310,13 +314,13 @@ class Streams:
     def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float) -> list[StreamResult]:
         """Finish the exchange with its answer `message`, and return what `Node` must merge or report.
 
-        A push/pull may have sent only digests of the members or the revocations. If the answer shows that the other
-        node's differ, start a full push/pull, whose result will be reported in place of this one's."""
-        failure = _handle_reply(exchange, message)
-        if failure or not isinstance(message, PushPull):
+        A push/pull's request may have had only digests of this node's members or revocations. If the answer shows that
+        the two nodes differ in either, start a full push/pull. Only that second push/pull is reported as finished."""
+        failure = _check_type_and_record_ack(exchange, message)
+        if failure or not isinstance(message, PushPull):  # a failure or an ack, so there is nothing to merge
             return self._finish(stream, failure)
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
-            return self._finish(stream, "", message)
+            return self._finish(stream, failure="", answer=message)
 
         do_members_differ = exchange.is_brief and read_member_digest(message) != self._outbox.member_digest
         do_revocations_differ = self._asks_for_revocations(exchange, message)
@@ -324,7 +328,7 @@ class Streams:
             self._close(stream)
             to = Correspondent(exchange.endpoint, exchange.gossip_key)
             return [message, *self.start_push_pull(to, now, join=False, sends_revocations=do_revocations_differ)]
-        return [message, *self._finish(stream, "", message)]
+        return [message, *self._finish(stream, failure="", answer=message)]
 
     def _asks_for_revocations(self, exchange: ActiveStream, answer: PushPull) -> bool:
         """Return whether `answer` asks for revocations that its request lacked. If the request had them, asking is
@@ -340,15 +344,15 @@ class Streams:
 
         Two kinds of answer are accepted all the same: an error, and the answer to an address request or address check
         that was itself sent without an envelope. `message` is None if the answer is too long or invalid."""
-        was_sent_bare = not exchange.gossip_key and not exchange.is_knock
+        was_sent_bare = not exchange.gossip_key and not exchange.is_knock  # the request itself, without an envelope
         may_be_unsealed = isinstance(exchange.report_request, AddressRequest) and was_sent_bare
         match message:
             case ErrorReply(text) if exchange.is_knock and text != RATE_LIMIT_ERROR_TEXT:
-                # The other node couldn't read the knock. Every node with an owner can, so it has no owner.
-                return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)
+                # Every node with an owner can read a knock. The other node couldn't, so it has no owner.
+                return self._finish(stream, TurnedAway.NOT_APPROVED, is_known_unreadable=True)
             case ErrorReply():
                 return self._on_answer(stream, exchange, message, now)
-            case Ack() | PushPull(nodes=()) if may_be_unsealed:
+            case Ack() | PushPull(nodes=()) if may_be_unsealed:  # an unproven sender must not list members
                 return self._on_answer(stream, exchange, message, now)
             case _:
                 return self._finish(stream, _OTHER_RESPONDER)
@@ -356,11 +360,12 @@ class Streams:
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
     ) -> list[StreamResult]:
-        """Dial again after the responder has treated this node as a stranger, and sent `answer` with the responder's
-        certificate instead of serving the request (swim/door.py). Return an empty list if the second attempt has
-        started, and otherwise finish the exchange with a failure."""
+        """Dial again if a second attempt may be served, and return an empty list. Otherwise finish with a failure.
+
+        The responder has treated this node as a stranger: instead of serving the request, it has sent `answer`, which
+        has the responder's certificate (swim/door.py)."""
         authority = door.authority
-        responder_key = authority.authenticate(answer.chain)  # None unless its certificate is valid
+        responder_key = authority.authenticate(answer.chain)  # None if the certificate is missing or invalid
         if responder_key is not None:
             own_key = authority.authenticate(authority.chain)
             if responder_key == own_key:
@@ -368,18 +373,19 @@ class Streams:
 
         has_own_certificate = bool(authority.chain)
         if has_own_certificate:
-            # Seal the request for the responder's key, if that is valid and wasn't just tried.
+            # The first attempt may have failed only because it wasn't sealed for the responder's key.
             is_worth_repeating = responder_key is not None and responder_key != exchange.gossip_key
             next_gossip_key = responder_key
         else:
-            # Knock, unless that was just tried. The answer to a knock may bring this node a certificate.
+            # A knock may bring this node a certificate, but a second knock would get the same answer.
             is_worth_repeating = not exchange.is_knock
             next_gossip_key = None
 
         if is_worth_repeating:
-            if exchange.member_name:  # the query is for one particular member, so don't repeat it for another node
+            if exchange.member_name:  # the query is for one particular member, and another node has answered
                 return self._finish(stream, _OTHER_RESPONDER)
-            if self._dial_again(exchange, next_gossip_key, now):
+            has_dialled = self._dial_again(exchange, next_gossip_key, now)
+            if has_dialled:
                 self._close(stream)
                 return []
 
@@ -387,8 +393,10 @@ class Streams:
         return self._finish(stream, failure)
 
     def _dial_again(self, exchange: ActiveStream, gossip_key: bytes | None, now: float) -> bool:
-        """Start the second attempt of a push/pull or view query at the same address, and return whether it has started.
-        It is sealed for `gossip_key`, or is a knock if that is None. There is never a third attempt."""
+        """Start a second attempt at `exchange`, at the same address, and return whether it has started. Only push/pulls
+        and view queries are repeated, and only once.
+
+        The second attempt is sealed for `gossip_key`. If `gossip_key` is None, it is a knock."""
         is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
         if not is_repeatable or exchange.dialled is None:
             return False
@@ -398,13 +406,13 @@ class Streams:
         if repeat is None:
             return False
 
-        repeat.endpoint = exchange.endpoint
+        repeat.endpoint = exchange.endpoint  # report the result for the endpoint that was first asked for
         repeat.is_repeated = True
         repeat.is_knock = gossip_key is None
         repeat.sends_revocations = exchange.sends_revocations
         return True
 
-    def _close_overfull_stream(self) -> list[StreamResult]:
+    def _enforce_buffer_limit(self) -> list[StreamResult]:
         """If streams buffer too much, close the fullest and return its failure, if the request was this node's."""
         largest = self._stream_table.find_overfull()
         if largest is None:
@@ -442,14 +450,15 @@ class Streams:
         answer: PushPull | None = None,
         *,
         has_other_key: bool = False,
-        is_unreadable: bool = False,
+        is_known_unreadable: bool = False,
     ) -> list[StreamResult]:
         """Close a stream, and return the result event if it was this node's push/pull or view query. For an address
         check, send the requester its report instead.
 
-        `failure` is empty after a success. Otherwise it is an error's text, or a member of the string enum TurnedAway.
-        `has_other_key` says that the other node has another cluster key, and `is_unreadable` that the caller already
-        knows that one of the two nodes couldn't read the other's message.
+        failure                an error's text or a member of the string enum TurnedAway; empty after a success
+        answer                 the push/pull that came back, if any
+        has_other_key          whether the other node has another cluster key
+        is_known_unreadable    whether the caller has seen that one node couldn't read the other's message
         """
         exchange = self._close(stream)
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
@@ -457,10 +466,10 @@ class Streams:
         if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
 
-        # If a request was sent, and failed without a refusal, assume too that the other node couldn't read it.
+        is_unreadable = is_known_unreadable
         is_refusal = isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
         if exchange.is_request_sent and failure and not is_refusal:
-            is_unreadable = True
+            is_unreadable = True  # a guess: the other node got the request, but neither served nor refused it
 
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             query = ViewQueryFinished(
@@ -518,9 +527,9 @@ def _find_responder(answer: PushPull, dialled: Endpoint) -> str:
     return answer.nodes[0].name if answer.nodes else ""
 
 
-def _handle_reply(exchange: ActiveStream, message: StreamMessage) -> str:
-    """Check that the answer to this node's request has the right type, and record a ping's ack in its probe. Return the
-    failure, or an empty string."""
+def _check_type_and_record_ack(exchange: ActiveStream, message: StreamMessage) -> str:
+    """Return why `message` is no valid answer to this node's request, or an empty string if it has the right type. If
+    it is the ack that a probe is waiting for, also record that in the probe."""
     match exchange.purpose, message:
         case StreamPurpose.ADDRESS_CHECK, Ack():
             return ""

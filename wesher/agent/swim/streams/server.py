@@ -155,8 +155,10 @@ class StreamServer:
     def _on_stranger(
         self, door: Door, stream: int, exchange: ActiveStream, plain: bytes, now: float
     ) -> list[ServerResult]:
-        """Answer a stranger by the table in swim/door.py. Unlike a member's address request, a stranger's isn't
-        reported, so that the agent draws no conclusions about its own address from it."""
+        """Answer a stranger, which is a sender that has the cluster key but isn't a member (swim/door.py).
+
+        A ping or an address request is served. Anything else gets the door's answer, which says who this node is and
+        who is revoked. Only that last case returns an event."""
         message = decode_short_message(plain)
         if isinstance(message, Ping):
             self._serve(stream, exchange, message)
@@ -165,12 +167,11 @@ class StreamServer:
             request = find_report_request(message)
             if isinstance(request, AddressRequest):
                 self._await_report(exchange, request, now)
-                return []
+                return []  # no event, because the agent must not draw conclusions about its own address from a stranger
 
-        # Everything else gets the door's answer. A knock may also ask for approval, which goes on the waiting list.
         if read_knock(plain) is None:
             self._counters["not a member"] += 1
-        else:
+        else:  # a knock, which may come with a request for approval
             approval_request = read_request(plain)
             if approval_request is not None and exchange.source is not None:
                 door.waiting.record(approval_request, exchange.source, now)
