@@ -102,12 +102,11 @@ class AddressConflictResolver:
         return ownership.find_address_holder() or find_better_claimant(members, policy, session.claim)
 
     def _list_free_attempts(self) -> list[int]:
-        """Return the addresses that this node could move to, the best first, each as its attempt (the number from which
-        it is derived). There are none if `--address` fixes the address, and an approved node can only move to an
-        address in one of its certificates."""
+        """Return the attempts that this node could move to, the best first. An attempt is a number from which, together
+        with the node's name, an overlay address is derived."""
         session = self._local_node.session
         if session.claim.attempt == PINNED_ATTEMPT:
-            return []
+            return []  # `--address` fixes the address
 
         net = session.pinned.own_range
         name = session.pinned.node_name
@@ -118,6 +117,7 @@ class AddressConflictResolver:
         signed_addresses = self._local_node.ownership.signed_addresses
         if not signed_addresses:
             return attempts
+        # An approved node can only move to an address in one of its certificates.
         return [attempt for attempt in attempts if derive(net, name.encode("ascii"), attempt) in signed_addresses]
 
     def _list_taken_addresses(self) -> set[Address]:

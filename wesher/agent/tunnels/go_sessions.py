@@ -66,9 +66,11 @@ class GoSessionRenewal:
                 self._changed.set()
             case LocalNodeUpdated() | LocalNodeSuspected():  # a suspected node may have been removed and added again
                 self._changed.set()
-            case UnsignedNodeIgnored(name, meta) if self._unapproved.get(name) != meta:  # each push/pull repeats it
+            case UnsignedNodeIgnored(name, meta) if self._unapproved.get(name) != meta:
+                # Go members accept a node that has no certificate. Each push/pull repeats this event, so remember
+                # the node's metadata, and react only when it is new.
                 if len(self._unapproved) >= self._node.config.max_members:
-                    self._unapproved.clear()
+                    self._unapproved.clear()  # to bound the memory
                 self._unapproved[name] = meta
                 self._changed.set()
             case UnknownNodeGone(name) if name in self._unapproved:

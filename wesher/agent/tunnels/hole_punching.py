@@ -312,7 +312,8 @@ class HolePuncher:
         pair.schedule.attempted_at = pair.signalled_at
         punch_at = pair.signalled_at + attempt.delay_s
 
-        # If the helper sets the endpoint after `late_at`, a failure is this host's own fault.
+        # To punch, the helper sets the peer's endpoint to the direct one. If that isn't done by `late_at`, a failure is
+        # blamed on this host, and not on the path.
         usual_setup_s = self._path_monitor.setup_s  # read before the punch, because a slow punch could increase it
         allowed_setup_s = 2 * usual_setup_s
         margin_s = PROBING_S / 2
@@ -323,7 +324,8 @@ class HolePuncher:
         pair.is_heard = False  # any probe so far may have come through the relay, and proves nothing about the endpoint
         is_late = monotonic() > late_at
 
-        while monotonic() < pair.signalled_at + attempt.pause_s:  # until the relay resumes forwarding
+        # The relay stops forwarding for `pause_s` after its signal, so during that time probes can only go directly.
+        while monotonic() < pair.signalled_at + attempt.pause_s:
             self._send(pair.gossip, Probe(wants_answer=True))
             await asyncio.sleep(PUNCH_PROBE_INTERVAL_S)
 

@@ -157,13 +157,17 @@ class PathMonitor:
     async def choose(
         self, changes: Mapping[str, Peer | None], rejected_names: Collection[str] = ()
     ) -> dict[str, Peer | None]:
-        """Return `changes` with their endpoints filled in, along with any other peers whose path may have changed.
-        Apply pending resets, and give gossip these members' other addresses. Raises HelperGone.
+        """Choose the paths of the peers in `changes`, and of any other peers whose path may have changed. Return these
+        peers by name, with their endpoints filled in. A name maps to None if it is to have no tunnel for now.
 
-        `changes` maps each name that there is news about to its wanted peer, or to None if it is to have no tunnel.
-        After a change of this node's own address, it has all names. Peers in `rejected_names` were refused by the
-        helper, so they can't be relays."""
-        if self._checked_at == -inf:  # before the first reading: go on with the endpoints that WireGuard already has
+        Also apply pending resets, and tell gossip at which addresses to look for these members. Raises HelperGone.
+
+        changes           the wanted peer for each name that there is news about, or None for no tunnel; after a change
+                          of this node's own address, this has all names
+        rejected_names    the peers that the helper has refused, which therefore can't be relays
+        """
+        is_before_first_reading = self._checked_at == -inf
+        if is_before_first_reading:  # go on with the endpoints that WireGuard already has
             statuses = await self._helper.read_status()
             self._paths.adopt(statuses)
             self._act_on_counters(statuses)
@@ -199,14 +203,14 @@ class PathMonitor:
         self._update_shared_ip()
         self._run_queued_path_updates()
 
-        # Suspect relays, and those to try over TCP, can change without appearing in `changes`.
+        # The path of a suspect relay, or of a relay to try over TCP, can change even if it isn't in `changes`.
         affected_names = {*changes, *self._suspect_relays, *former_tcp_reaches, *self._tcp_reaches}
         names_to_route = self._wanted.keys() & affected_names
 
         peers = [self._wanted[name] for name in names_to_route]
         reaches = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names_to_route}
         relays = self._list_relays(names_to_route)
-        # `gone` removes only those of `former_keys` that no peer in `peers` has.
+        # A former key that one of `peers` still has is kept, although it is passed as `gone`.
         return self._paths.choose(peers, reaches, relays, now, is_hidden=is_node_hidden, gone=former_keys)
 
     def _record_changes(self, changes: Mapping[str, Peer | None], rejected_names: Collection[str]) -> None:
@@ -226,7 +230,8 @@ class PathMonitor:
         """Record and log the paths that the helper has set, and tell gossip and the relay which peers have a tunnel.
         Schedule a packet into each tunnel that needs a handshake at once.
 
-        `names` are those that `choose` has returned, and any others that have changed in `active_peers`."""
+        `active_peers` has all peers that the helper has accepted. `names` says which peers may have been added, changed
+        or removed: every name that `choose` has returned, and any other whose entry has changed."""
         former_peers = self._peers
         self._peers = active_peers
         former_addresses = [former_peers[name].overlay_addr for name in names if name in former_peers]
@@ -236,12 +241,9 @@ class PathMonitor:
         else:
             changed_peers = [active_peers[name] for name in names if name in active_peers]
 
-        for address in former_addresses:
-            del self._names[address]
+        self._update_names(changed_peers, instead_of=former_addresses)
         for peer in changed_peers:
-            self._names[peer.overlay_addr] = peer.name
-        for peer in changed_peers:  # a separate loop, because the log looks up each peer's relay in `_names`
-            self._log_path(former_peers.get(peer.name), peer)
+            self._log_path(former_peers.get(peer.name), peer)  # needs the updated `_names`, to name the peer's relay
 
         urgent_keys = self._paths.on_applied(monotonic())
         if urgent_keys:
@@ -254,6 +256,13 @@ class PathMonitor:
         self._changed.set()
         self._has_applied.set()  # wakes the tasks that are waiting in `_carry_out`
         self._has_applied.clear()
+
+    def _update_names(self, changed_peers: Sequence[Peer], instead_of: Sequence[Address]) -> None:
+        """Remove the overlay addresses `instead_of` from `_names`, and add those of `changed_peers`."""
+        for address in instead_of:
+            del self._names[address]
+        for peer in changed_peers:
+            self._names[peer.overlay_addr] = peer.name
 
     def _update_transport(self, changed_peers: Sequence[Peer], instead_of: Sequence[Address] | None) -> None:
         """Tell gossip and the relay which peers have a tunnel. The `changed_peers` replace the relay's clients with the
