@@ -412,7 +412,9 @@ class GossipTransport:
     def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
         """Pass a datagram whose flow isn't cached to NAT traversal, the relay or the node.
 
-        Return False if it is junk, which no node would send, or gossip that came to the relay's socket or `ignored_ip`.
+        Return whether it is genuine and has come to the right place. False means junk that no node would send, or
+        gossip that has arrived at the relay's socket or at `ignored_ip`.
+
         `flow` is `((source address, *ancillary data), first bytes)`.
         """
         self._has_input = True
@@ -422,7 +424,8 @@ class GossipTransport:
         now = monotonic()
         local_ip, interface = _parse_arrival(ancillary)
 
-        if interface == self.tunnel_index:
+        is_from_tunnel = interface == self.tunnel_index
+        if is_from_tunnel:
             if data.startswith(traversal.MAGIC):
                 return self._on_traversal_datagram(data, endpoint)
             if self.relay is not None:
@@ -432,7 +435,8 @@ class GossipTransport:
                         self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
                     return len(data) >= MIN_DATA_BYTES  # anything shorter is junk, since WireGuard never sends it
 
-        # Replies must come from the address at which the datagram has arrived, unless that is a broadcast address.
+        # Any other datagram is gossip. Note the local address at which it has arrived, because replies must come from
+        # that address. A broadcast address is of no use for that.
         if local_ip is not None and local_ip not in ALL_ON_LINK.values():
             self._arrivals[endpoint.ip] = local_ip
 
