@@ -171,10 +171,10 @@ class InstalledPeers:
         return bool(dropped)
 
     def audit(self, statuses: Statuses) -> Audit:
-        """Compare WireGuard's peers with ours, and return the differences.
+        """Compare WireGuard's peers with ours, mark ours for repair where they differ, and return the differences.
 
-        It is up to the caller to drop the foreign peers, which another program has added. The damaged, astray and
-        looping peers (see `Audit`) are added to `_in_doubt`, so that `list_changed` returns them until they are set.
+        `list_changed` returns a marked peer until it has been set again. Foreign peers, which another program has
+        added, are only reported: the caller must drop them.
         """
         key_by_address = {peer.overlay_addr: key for key, peer in self.active.items()}
         audit = Audit(
@@ -182,11 +182,14 @@ class InstalledPeers:
             looping=_find_looping(statuses, key_by_address),
         )
 
+        # Take the overlay addresses that peers have given up since the last audit, unless they are in use again.
         lost_addresses = self._lost_addresses - key_by_address.keys()
         self._lost_addresses = set()
-        self._audit_active_peers(statuses, lost_addresses, audit)
-        audit.damaged -= self._in_doubt  # they are about to be set again anyway
 
+        self._audit_active_peers(statuses, lost_addresses, audit)
+        audit.damaged -= self._in_doubt  # don't report the peers that were already waiting to be set again
+
+        # Mark the repairs. All three kinds must be set again, and the astray ones must also be given their endpoint.
         self._in_doubt |= audit.damaged | audit.astray | audit.looping
         self._without_endpoint |= audit.astray
         # A looping peer's endpoint leads back into its own tunnel. It takes a reset, which removes the peer, to make

@@ -184,8 +184,12 @@ class KnownNodes:
     def _make_room(self, meta: bytes, *, has_answered: bool) -> bool:
         """Return whether a new member with this `meta` fits. If the list is full, try to drop an entry for it.
 
-        A permanent member displaces a transient (token-admitted) one. Between two of the same kind, one that
-        `has_answered` a ping displaces one that never has.
+        A newcomer can only displace an entry that is more dispensable than itself. In order, the most dispensable are:
+
+        1. transient (token-admitted) members that have never answered a ping
+        2. transient members that have answered
+        3. permanent members that have never answered
+        4. permanent members that have answered
         """
         if len(self._nodes) < self._max_nodes:
             return True
@@ -194,10 +198,11 @@ class KnownNodes:
         if is_newcomer_transient and not has_answered:  # whoever holds a token can announce any number of these
             return False
 
-        # Drop the most dispensable entry, but only if it is more dispensable than the newcomer.
-        newcomer_dispensability = is_newcomer_transient, not has_answered  # as in `_rank_dispensability`
-        most_dispensable = max(reversed(self._nodes.values()), key=_rank_dispensability)  # the last among equals
-        if _rank_dispensability(most_dispensable) <= newcomer_dispensability:
+        # Among equally dispensable entries, `reversed` makes `max` pick the last in the list.
+        most_dispensable = max(reversed(self._nodes.values()), key=_rank_dispensability)
+        entry_dispensability = _rank_dispensability(most_dispensable)
+        newcomer_dispensability = (is_newcomer_transient, not has_answered)  # the same pair as `_rank_dispensability`
+        if entry_dispensability <= newcomer_dispensability:
             return False
         del self._nodes[most_dispensable.name]
         return True
@@ -246,8 +251,11 @@ def _make_saved_node(member: Member, now: int, answered_key: bytes | None) -> Sa
 def _update_saved_node(known: SavedNode, member: Member, now: int, answered_key: bytes | None) -> SavedNode:
     """Return the `known` entry, updated with gossip's view of `member`.
 
-    `answered_key` is the cluster key of the member's last answer to a ping. It is None if the member hasn't answered,
-    and empty if it has only answered through intermediaries.
+    `answered_key` says how the member has answered this node's pings:
+
+    a cluster key    directly, and last with this key
+    empty            only through intermediaries, so its key is unknown
+    None             not at all
     """
     last_alive_at = known.last_alive_at
     was_alive = known.last_state is LastState.ALIVE
@@ -258,8 +266,8 @@ def _update_saved_node(known: SavedNode, member: Member, now: int, answered_key:
     if member.state is NodeState.DEAD and known.last_state is LastState.LEFT:
         last_state = LastState.LEFT  # gossip has missed the leave, but other members have reported it (`record_leave`)
 
-    # An entry without metadata is a contact that `wesher join` has saved after it answered at `gossip_addr`. That field
-    # is overwritten below, so keep the address as the proven one.
+    # `proven_addr` is where the member has answered. `wesher join` saves a contact that has answered without metadata,
+    # and with that address in `gossip_addr`. Copy it, because the new entry takes `gossip_addr` from gossip.
     proven_addr = known.proven_addr
     if not proven_addr and known.meta is None:
         proven_addr = known.gossip_addr

@@ -105,10 +105,13 @@ def judge_answers(identity: Identity, findings: Findings, answers: Sequence[Addr
     if not other_version:
         return Decision(findings)
 
-    # All answers came over the other IP version, which says little about the advertised address. So this node stays as
-    # it is if there is any sign that it can be reached.
-    if findings.witness is None:  # the member whose answer this node goes by; if there is none yet, take the first
+    # All answers came over the other IP version, which says little about the advertised address. So they don't replace
+    # the witness (the member whose answer has last counted), but they do supply one if there is none yet.
+    if findings.witness is None:
         findings = replace(findings, witness=other_version[0].asked)
+
+    # Keep the advertised address if there is any sign that this node can be reached: a member has just reached it at a
+    # public address, it advertises a NAT's address, or it has been dialled from the Internet.
     seems_reachable = alternate_ip is not None or _is_translated(identity) or findings.is_dialled
     if seems_reachable:
         return Decision(findings, alternate_ip=alternate_ip)
@@ -155,21 +158,23 @@ def judge_neighbours(identity: Identity, findings: Findings, asked: Iterable[Add
 
 
 def judge_request(identity: Identity, findings: Findings, request: AddressRequest, facts: Facts) -> Decision:
-    """Decide what follows from a member's request, which names the address at which it has dialled this node."""
+    """Decide what to advertise, given a member's `request`, which names the address at which it dialled this node."""
     own_ip = identity.own_ip
     dialled = request.dialled
     if dialled.version != own_ip.version:
         return _judge_other_ip_version(identity, findings, dialled)
 
-    is_from_internet = not is_private(dialled) and not is_same_link(request.source or dialled, own_ip)
+    # A request comes from the Internet if it went to a public address, and its sender isn't on this host's link.
+    sender_ip = request.source or dialled  # if the source is unknown, go by the dialled address
+    is_from_internet = not is_private(dialled) and not is_same_link(sender_ip, own_ip)
     if is_from_internet:
         findings = replace(findings, is_dialled=True)
     if dialled == identity.endpoint.ip:
         return Decision(findings)
 
-    # The member claims to have dialled an address that this node doesn't advertise, and may be lying. So if possible,
-    # this node asks for a callback instead of believing the claim. That is possible if the member whose answer it last
-    # went by (`findings.witness`) is on the Internet.
+    # The member claims to have dialled an address that this node doesn't advertise, and may be lying. A callback is
+    # better evidence. The witness is the member whose callback has last counted. If it can be asked over the Internet,
+    # disregard the claim, but have a request from the Internet trigger a new callback.
     if _can_ask_on_internet(findings.witness, own_ip, facts):
         return Decision(findings, needs_query=is_from_internet)
 

@@ -39,16 +39,16 @@ def restore_address_claim(
 ) -> AddressClaim:
     """Return the claim to an overlay address that was saved for `node_name`, or else a new claim.
 
-    `is_fixed` says that `--address` is set. If that option has been added or removed since the save, the claim is new
-    too. A new claim is for the option's address, or without the option, for the first address derived from the name.
-
-    A saved time from a wrong clock is replaced by the current time, or the claim would count as the newest forever."""
+    `is_fixed` says that `--address` is set. Adding or removing that option invalidates the saved claim.
+    """
     saved_node = saved.get_local_node(node_name)
     was_fixed = saved_node is not None and saved_node.attempt == PINNED_ATTEMPT
     if saved_node is None or was_fixed != is_fixed:
+        # PINNED_ATTEMPT stands for the address in `--address`, and 0 for the first address derived from the name.
         attempt = PINNED_ATTEMPT if is_fixed else 0
         return AddressClaim(attempt, seconds_since_2020)
 
+    # Replace a time that came from a wrong clock. One in the future would make the claim count as the newest forever.
     claim_time = saved_node.claim_time
     is_clock_set = seconds_since_2020 >= MIN_VALID_TIME_S
     is_from_before_clock_was_set = is_clock_set and claim_time < MIN_VALID_TIME_S

@@ -85,14 +85,14 @@ class SizeTester:
     def problem(self) -> str:
         """The encoded fault if some tunnels have no wide path, else "". Relayed tunnels are left out while there are
         others, because they are usually narrow for the same reason, and the same fix cures them."""
-        narrow = [tunnel for tunnel in self._tunnels.values() if tunnel.watch.settled != WIDE]
+        narrow = [tunnel for tunnel in self._tunnels.values() if tunnel.watch.reported_width != WIDE]
         if not narrow:
             return ""
         unrelayed = [tunnel for tunnel in narrow if not tunnel.peer.relay_port]
         if unrelayed:
             narrow = unrelayed
 
-        width = int(min(tunnel.watch.settled for tunnel in narrow))
+        width = int(min(tunnel.watch.reported_width for tunnel in narrow))
         is_too_low = narrow[0].peer.overlay_addr.version == 6 and width < MIN_MTU_IPV6
         fault = Fault.NO_PATH_FOR_IPV6 if is_too_low else Fault.NO_WIDE_PATH
         names = sorted(tunnel.peer.name for tunnel in narrow)

@@ -100,12 +100,13 @@ class Measurement:
                 return [self.mtu, SMALL_BYTES]
             return [self.mtu, int(self.last_width), SMALL_BYTES]  # the path is probably as narrow as last time
 
-        # The largest size that passes lies between the largest echo and the MTU. Try the sizes that are 1, 2, 4, ...
-        # steps above that echo, so that each round finds one more binary digit of the result.
+        # The largest size that passes lies between the largest echo and the MTU. Try the sizes that are ..., 8, 4, 2
+        # and 1 times STEP_BYTES above that echo. As in a binary search, each round at least halves the range.
         sizes = [self.mtu]
-        doublings_to_exceed_mtu = self.mtu.bit_length()
-        for doublings in reversed(range(doublings_to_exceed_mtu)):
-            size = self.largest_echo + (STEP_BYTES << doublings)
+        exponent_limit = self.mtu.bit_length()  # 2 to this power exceeds the MTU
+        for exponent in reversed(range(exponent_limit)):
+            extra_bytes = STEP_BYTES << exponent  # STEP_BYTES * 2**exponent
+            size = self.largest_echo + extra_bytes
             if size < self.mtu:
                 sizes.append(size)
         sizes.append(self.largest_echo)  # once more, to confirm it
@@ -129,13 +130,13 @@ class Measurement:
 class Watch:
     """Schedules the tests of one tunnel: one for each new path, and more only while it is narrow or in heavy use.
 
-    endpoint    WireGuard's endpoint during the last test
-    width       its result
-    settled     the width to report, which stays while the tunnel tries another path"""
+    endpoint          WireGuard's endpoint during the last test
+    width             its result
+    reported_width    the width to report, which stays while the tunnel tries another path"""
 
     endpoint: Address | None = None
     width: float = WIDE
-    settled: float = WIDE
+    reported_width: float = WIDE
     tested_at: float = -inf
     is_urgent: bool = False
     _narrow_since: float = inf
@@ -200,14 +201,14 @@ class Watch:
         self._has_result = width is not None
         self.width = width or WIDE  # without a result, the path counts as wide
 
-        # Update the width to report (`settled`): at once for a wide path, and after SETTLED_S for a narrow one.
+        # A wide path is reported at once. A narrow one is reported after SETTLED_S, as a better path may yet be found.
         if self.width == WIDE:
-            self._narrow_since = inf
-            self.settled = WIDE
+            self._narrow_since = inf  # not narrow
+            self.reported_width = WIDE
         else:
-            self._narrow_since = min(self._narrow_since, now)
+            self._narrow_since = min(self._narrow_since, now)  # keeps the time of the first narrow result
             if now >= self._narrow_since + SETTLED_S:
-                self.settled = self.width
+                self.reported_width = self.width
         return self._has_result
 
 

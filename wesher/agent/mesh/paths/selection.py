@@ -50,9 +50,10 @@ class _Wanted(NamedTuple):
 
 class Paths:
     """Chooses the path of each peer. `public_key` is this node's, and all times are on its monotonic clock.
-    `may_punch` says whether an address and a port are acceptable for a punched path, and `rank_relay` returns the sort
-    key of the relay with a given name, the lowest for the nearest. `get_lag` and `get_round_trip` take a name too (see
-    `Silence`).
+
+    may_punch                  says whether an address and a port are acceptable for a punched path
+    rank_relay                 returns the sort key of the relay with a given name, the lowest for the nearest
+    get_lag, get_round_trip    return seconds for the peer with a given name (see `Silence`)
 
     The caller sends the result of `choose` to the helper, and then calls `on_applied`. Between such changes, it passes
     WireGuard's counters to `observe`: regularly, and at `check_at`."""
@@ -71,17 +72,17 @@ class Paths:
         self._get_lag = get_lag
         self._get_round_trip = get_round_trip
 
-        # By public key.
-        self._wanted: dict[bytes, _Wanted] = {}
+        # These dicts and sets are all keyed by a peer's public key.
+        self._wanted: dict[bytes, _Wanted] = {}  # what `choose` was last told about each peer
         self._tunnels: dict[bytes, Tunnel] = {}
         self._unsettled: set[bytes] = set()  # the tunnels that the next `choose` must look at, even without news
         self._timed: set[bytes] = set()  # every tunnel that `has_timer`, and possibly some others
         self._unapplied: set[bytes] = set()  # chosen since the last `on_applied`
-        self._open_at: dict[bytes, float] = {}  # the tunnels that wait for OPENING_DELAY_S
+        self._open_at: dict[bytes, float] = {}  # when to open each tunnel that waits for OPENING_DELAY_S
 
         self._relays: dict[Address, RelayPeer] = {}  # those that can carry other tunnels, by overlay address
         self._overlay: set[Address] = set()  # the overlay addresses of all peers
-        self._former_overlay: set[Address] = set()  # of removed peers, through which WireGuard may still try to relay
+        self._former_overlay: set[Address] = set()  # removed peers' addresses, which WireGuard may still use as relays
 
     @property
     def check_at(self) -> float:
@@ -131,20 +132,26 @@ class Paths:
     def list_reopenable(self, peers: Collection[Peer], *, is_hidden: bool) -> list[Peer]:
         """Return up to MAX_HURRIED_TUNNELS of `peers` whose tunnels this node could open anew with `start_over`.
 
-        The relays in use come first, and then the peers that were heard from most recently. Go nodes are left out. So
-        are hidden peers, unless this node `is_hidden` too: a public node has to wait for them to open the tunnel.
+        A public node can only open tunnels to public peers, because it has to wait for hidden ones to call. A node that
+        `is_hidden` can open tunnels to both kinds. Go nodes are always left out.
+
+        The relays in use come first, and then the peers that were heard from most recently.
         """
         reopenable = []
         for peer in peers:
             reach = self.get_reach(peer.public_key)
-            can_open = is_hidden or reach.advertised  # this node is hidden, or the peer is public
+            public_address = reach.advertised  # None if the peer is hidden
+            can_open = is_hidden or public_address
             if can_open and not reach.is_go_node:
                 reopenable.append(peer)
 
-        relays_in_use = {peer.endpoint for peer in peers if peer.relay_port}
+        # A relayed peer has a `relay_port`, and its endpoint is the overlay address of its relay.
+        used_relay_addresses = {peer.endpoint for peer in peers if peer.relay_port}
 
         def get_priority(peer: Peer) -> tuple[bool, float]:
-            return peer.overlay_addr in relays_in_use, self.get_quiet_since(peer.public_key)
+            is_relay_in_use = peer.overlay_addr in used_relay_addresses
+            last_heard_at = self.get_quiet_since(peer.public_key)
+            return is_relay_in_use, last_heard_at
 
         reopenable.sort(key=get_priority, reverse=True)
         return reopenable[:MAX_HURRIED_TUNNELS]
@@ -226,8 +233,10 @@ class Paths:
                 tunnel.session_relay = None
 
     def observe(self, statuses: Iterable[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
-        """Update each tunnel's verdict and endpoint from WireGuard's `statuses`. Return whether `choose` has work to
-        do, and the public keys of the peers that must be sent a test packet."""
+        """Update each tunnel's endpoint, and the verdict on whether it works, from WireGuard's `statuses`.
+
+        Return whether `choose` has work to do, and the public keys of the peers that must be sent a test packet.
+        """
         status_by_key = {status.public_key: status for status in statuses}
         if self._former_overlay:  # forget the removed peers' addresses that WireGuard no longer sends to
             self._former_overlay &= {status.endpoint for status in status_by_key.values()}
@@ -237,7 +246,8 @@ class Paths:
         has_work = False
         keys_to_test = []
         for key, tunnel in self._tunnels.items():
-            # This loop is hot. Skip a tunnel if its status is the very object that has left it idle before.
+            # This loop is hot, so skip the idle tunnels: those for which reading the same status again would change
+            # nothing. The end of the loop stores that status in `idle_status`.
             status = status_by_key.get(key)
             if status is not None and status is tunnel.idle_status and key not in timed_or_unsettled:
                 continue
@@ -253,18 +263,20 @@ class Paths:
                 if needs_test:
                     keys_to_test.append(key)
 
-                # `choose` has work if the peer has moved the tunnel, or it is due for another path or session. A change
-                # of `is_in_doubt` counts too, because that decides whether the peer can serve as a relay.
+                # `choose` has work in three cases:
+                # - the peer has moved the tunnel to another endpoint
+                # - the tunnel has failed or recovered (`is_in_doubt`), which decides whether the peer can be a relay
+                # - the tunnel is due for another path or session
                 has_work = has_work or has_moved or tunnel.is_in_doubt != was_in_doubt or tunnel.is_due(now)
 
-            # Record what the next `choose` and the next reading must do with this tunnel.
+            # The next `choose` must look at a tunnel that has changed, and the next `observe` at one that has a timer.
             state_after = tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt
             if state_before != state_after:
                 self._unsettled.add(key)
             if tunnel.has_timer:
                 self._timed.add(key)
 
-            # A tunnel is idle if reading the same status again would change nothing.
+            # A tunnel is idle if it works, and has no record of a narrow path (one that drops full-sized packets).
             is_idle = tunnel.silence.verdict is Verdict.WORKS and tunnel.narrow.is_empty
             tunnel.idle_status = status if is_idle else None
         return has_work, keys_to_test
@@ -293,23 +305,29 @@ class Paths:
             changed[peer.public_key] = _Wanted(peer, reach[peer.name], relay_by_key.get(peer.public_key))
         former_addresses, new_addresses = self._update_wanted(changed, gone)
 
-        # Collect the public keys of the tunnels that the rules may change: those of changed peers, those that wait to
-        # be opened, are unsettled or are due, and those whose endpoint is an overlay address that has come or gone.
-        keys_to_update = {*changed, *self._open_at, *self._unsettled, *self._list_due(now)}
+        # Collect the public keys of the tunnels that the rules may change.
+        candidate_keys = {
+            *changed,
+            *self._open_at,  # waiting to be opened
+            *self._unsettled,  # marked for another look
+            *self._list_due(now),  # a timer has run out
+        }
+        # A tunnel is affected too if it is relayed through an overlay address that has come or gone.
         added_or_removed_addresses = former_addresses ^ new_addresses
-        keys_to_update.update(self._list_sending_to(added_or_removed_addresses))
-        keys_to_update = self._delay_openings(keys_to_update, now, is_hidden=is_hidden)
+        candidate_keys.update(self._list_sending_to(added_or_removed_addresses))
+        keys_to_update = self._delay_openings(candidate_keys, now, is_hidden=is_hidden)
 
         # Update the relays' tunnels first. A relay is only used if its own path is direct, so that no tunnel can run
         # through itself.
-        former_relay_paths = self._withdraw_relays(keys_to_update, former_addresses)
+        withdrawn_paths = self._withdraw_relays(keys_to_update, former_addresses)
         relay_keys = {key for key in keys_to_update if self._can_relay(key)}
-        relay_paths = self._update_relays(relay_keys, keys_to_update, now, is_hidden=is_hidden)
+        added_paths = self._update_relays(relay_keys, keys_to_update, now, is_hidden=is_hidden)
 
-        # Then update the other tunnels, which may use those relays.
+        # Then update the other tunnels, including any that are affected by a relay that has come or gone.
         usable_relays = Relays(self._relays, self._rank)
         around = Surroundings(usable_relays, self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
-        keys_to_update.update(self._wake_for_relay_changes(former_relay_paths, relay_paths, around, now))
+        affected_keys = self._wake_for_relay_changes(withdrawn_paths, added_paths, around, now)
+        keys_to_update.update(affected_keys)
         for key in keys_to_update - relay_keys:
             self._update_tunnel(key, around, now)
 
@@ -400,29 +418,29 @@ class Paths:
     def _update_relays(
         self, relay_keys: Collection[bytes], keys_to_update: Iterable[bytes], now: float, *, is_hidden: bool
     ) -> set[Path]:
-        """Work out which of the peers with `relay_keys` can relay now, add them to `_relays`, and return their paths.
+        """Add the usable relays among `relay_keys` to `_relays`, and return the paths that lead through them.
 
-        First update these peers' own tunnels. Then move the tunnels in `keys_to_update` off narrow paths (those that
-        drop full-sized packets). A peer can relay if its own tunnel is on a direct path after both steps.
+        A relay is usable if this node's tunnel to it is direct. To find that out, this method updates the tunnels to
+        the relays, and also moves the tunnels in `keys_to_update` off narrow paths, which drop full-sized packets.
         """
-        # A relay's own tunnel must not use a relay, so offer it none. For now, count each of these relays as usable.
+        # Update the tunnel to each relay, which must not use a relay itself. Add all the relays provisionally.
         without_relays = Surroundings(Relays(), self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
-        relays = []
+        added_relays = []
         for key in relay_keys:
             relay = self._wanted[key].relay
             if relay is not None:
                 self._update_tunnel(relay.public_key, without_relays, now)
                 self._relays[relay.path.endpoint] = relay
-                relays.append(relay)
+                added_relays.append(relay)
 
-        # A narrow tunnel may move to one of `_relays`, so they had to be added before this call.
+        # A tunnel on a narrow path may now move to any of `_relays`, including those just added.
         self._leave_narrow_paths(keys_to_update, now, is_hidden=is_hidden)
 
-        # That call may also have moved a relay's own tunnel, so it is only clear now which relays are direct.
-        for relay in relays:
+        # The tunnel to a relay may have been among those that moved. Remove each relay whose tunnel isn't direct now.
+        for relay in added_relays:
             if not self._tunnels[relay.public_key].path.is_direct:
                 del self._relays[relay.path.endpoint]
-        return {relay.path for relay in relays if relay.path.endpoint in self._relays}
+        return {relay.path for relay in added_relays if relay.path.endpoint in self._relays}
 
     def _leave_narrow_paths(self, keys: Iterable[bytes], now: float, *, is_hidden: bool) -> None:
         """Look for a wider path for each of these tunnels that is due to leave a narrow one."""
@@ -431,22 +449,24 @@ class Paths:
             leave_narrow_path(self._tunnels[key], self._find_wide_relays(key), now, is_hidden=is_hidden)
 
     def _wake_for_relay_changes(
-        self, former_paths: set[Path], paths: set[Path], around: Surroundings, now: float
+        self, withdrawn_paths: set[Path], added_paths: set[Path], around: Surroundings, now: float
     ) -> list[bytes]:
-        """Let waiting tunnels try any new relays, and return the keys of the tunnels to update because relays have come
-        or gone.
+        """Let waiting tunnels try any new relays. Return the keys of the tunnels that lost or new relays affect.
 
-        `choose` withdraws some relays, and then adds those that are usable now. `former_paths` lead through the first
-        group, and `paths` through the second. A path that is in both belongs to a relay that hasn't changed.
+        withdrawn_paths    the paths through the relays that `choose` has taken out of `_relays`, to judge them again
+        added_paths        the paths through the relays that it has then put in; an unchanged relay is in both sets
         """
-        lost_addresses = {path.endpoint for path in former_paths - paths}
+        # Tunnels that run through a lost relay need another path.
+        lost_paths = withdrawn_paths - added_paths
+        lost_addresses = {path.endpoint for path in lost_paths}
         affected_keys = self._list_sending_to(lost_addresses)
 
-        # Tunnels that have run out of paths needn't wait any longer once there is a new relay.
-        new_relays = [self._relays[path.endpoint] for path in paths - former_paths]
+        # A tunnel pauses after all its paths have failed. A new relay is a new path, so it ends that pause.
+        new_paths = added_paths - withdrawn_paths
+        new_relays = [self._relays[path.endpoint] for path in new_paths]
         if new_relays:
             for tunnel in self._tunnels.values():
-                tunnel.rests_until = -inf  # ends the pause that follows when all paths have failed
+                tunnel.rests_until = -inf
             affected_keys += self._list_due(now)
 
         # If a new relay is reached over TCP, handshakes may have been lost before that connection was up. Repeat them.
