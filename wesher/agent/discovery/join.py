@@ -140,8 +140,7 @@ class ClusterJoin:
         """
         self.contact_fault = Fault.NO_ANSWER
         while True:
-            ownership = self._local_node.ownership
-            was_unapproved = ownership.needs_approval  # read first, since the attempt may bring the certificate
+            was_unapproved = self._local_node.ownership.needs_approval  # read first: the attempt may bring the approval
             answers, unresolved = await self._try_contacts()
             if not answers and not unresolved:
                 break  # every contact is this node
@@ -151,26 +150,43 @@ class ClusterJoin:
             if member_endpoints and _has_found_contact(answers, member_endpoints):
                 break
 
-            delay_s = self._backoff.take_next_delay()
-            is_turned_away = self.contact_fault is Fault.NOT_ACCEPTED
-            is_awaiting_approval = is_turned_away and was_unapproved and not ownership.is_revoked
-            if is_awaiting_approval:
-                delay_s = min(delay_s, KNOCK_INTERVAL_S)  # an owner may approve this node at any moment
-
+            delay_s = self._take_retry_delay(was_unapproved=was_unapproved)
             is_joined_by_others = bool(member_endpoints)
-            is_unapproved_or_revoked = was_unapproved or ownership.is_refused
             if is_joined_by_others:
                 log.debug("no contact has answered yet, retrying in %.1fs", delay_s)
-            elif is_turned_away and is_unapproved_or_revoked:  # no error, because keys/statements.py logs the cause
-                log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)
             else:
-                reasons = _describe_failures(answers, unresolved)
-                log.error("could not join cluster, retrying in %.1fs: %s", delay_s, reasons)
+                self._log_failed_attempt(answers, unresolved, delay_s, was_unapproved=was_unapproved)
 
             await self._wait_for_next_attempt(delay_s)
             if self._ask_address is not None:
                 await self._ask_address()
         self._has_joined = True
+
+    def _take_retry_delay(self, *, was_unapproved: bool) -> float:
+        """Advance the backoff and return its delay, but at most KNOCK_INTERVAL_S while this node awaits approval."""
+        delay_s = self._backoff.take_next_delay()
+        is_turned_away = self.contact_fault is Fault.NOT_ACCEPTED
+        is_awaiting_approval = is_turned_away and was_unapproved and not self._local_node.ownership.is_revoked
+        if is_awaiting_approval:
+            return min(delay_s, KNOCK_INTERVAL_S)  # an owner may approve this node at any moment
+        return delay_s
+
+    def _log_failed_attempt(
+        self,
+        answers: Mapping[Endpoint, PushPullFinished],
+        unresolved: Sequence[str],
+        delay_s: float,
+        *,
+        was_unapproved: bool,
+    ) -> None:
+        """Log that an attempt has left this node alone, and that the next one follows in `delay_s`."""
+        is_turned_away = self.contact_fault is Fault.NOT_ACCEPTED
+        is_unapproved_or_revoked = was_unapproved or self._local_node.ownership.is_refused
+        if is_turned_away and is_unapproved_or_revoked:  # no error, because keys/statements.py logs the cause
+            log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)
+        else:
+            reasons = _describe_failures(answers, unresolved)
+            log.error("could not join cluster, retrying in %.1fs: %s", delay_s, reasons)
 
     async def keep_retrying(self) -> None:
         """Keep trying the contacts that aren't members. Return only if there are no contacts."""
@@ -303,17 +319,18 @@ class ClusterJoin:
     async def _join_while_unapproved(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
         """Try to join at all `endpoints` at once, and return the result for each one that has finished.
 
-        Contacts that stay silent must not hold things up. So once any contact has answered, set `contact_fault` right
-        away. From then on, also return early if `retry_now` is called, as happens when an owner approves this node.
+        A silent contact takes a whole timeout to fail, and must not hold things up. So as soon as any other contact has
+        answered, this method sets `contact_fault`, and lets `retry_now` cancel the unfinished joins. `retry_now` is
+        called when an owner approves this node.
         """
         joins = {endpoint: asyncio.create_task(self._local_node.join(endpoint)) for endpoint in endpoints}
         retry_request = asyncio.create_task(self._retry_requested.wait())
         results: dict[Endpoint, PushPullFinished] = {}
-        has_answer = False
+        is_interruptible = False  # whether `retry_now` may end the wait
         try:
             while len(results) < len(joins):
                 awaited: list[asyncio.Task[Any]] = [task for endpoint, task in joins.items() if endpoint not in results]
-                if has_answer:
+                if is_interruptible:
                     if retry_request.done():
                         break
                     awaited.append(retry_request)
@@ -321,7 +338,7 @@ class ClusterJoin:
 
                 results = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
                 if _has_any_answered(results.values()):
-                    has_answer = True
+                    is_interruptible = True
                     self.contact_fault = Fault.NOT_ACCEPTED  # the contact is up, but this node isn't approved yet
         finally:
             for task in (*joins.values(), retry_request):

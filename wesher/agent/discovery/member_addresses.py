@@ -36,7 +36,7 @@ class MemberAddresses:
         candidates = [advertised]
         if meta is not None:
             if meta.local_addr is not None and self._may_be_near(meta.local_addr):
-                candidates.insert(0, meta.local_addr)
+                candidates.insert(0, meta.local_addr)  # a shared network beats the advertised address
             # An honest hidden member has no alternate address. A hostile one could name an address that it watches, to
             # learn where this node's packets come from. So the alternate address of a hidden member is ignored.
             if meta.alternate_addr is not None and not is_hidden:
@@ -45,9 +45,11 @@ class MemberAddresses:
             candidates.append(proven)
 
         addresses = []
-        for ip in dict.fromkeys(candidates):
-            if ip == overlay_addr or not self._has_route(ip):
+        for ip in dict.fromkeys(candidates):  # without duplicates
+            is_routable_underlay = ip != overlay_addr and self._has_route(ip)
+            if not is_routable_underlay:
                 continue
+            # The advertised address is taken as it is. Any other must also be fit to be a tunnel's endpoint.
             if ip == advertised or self._can_be_endpoint(ip):
                 addresses.append(ip)
         return addresses
