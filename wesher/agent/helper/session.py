@@ -85,29 +85,34 @@ async def _set_own_address(
 
 
 async def _set_derived_address(
-    config: AgentConfig, helper: HelperClient, pinned: PinnedPolicy, claim: AddressClaim
+    config: AgentConfig, helper: HelperClient, pinned: PinnedPolicy, saved_claim: AddressClaim
 ) -> tuple[Address, AddressClaim]:
-    """Take the first address derived from this node's name that this host can use, starting with the one in the last
-    run's `claim`. Return it with the claim to it. Raises SessionError if there is none."""
-    reason = "each is inside a local network, or is the first or last address of the net"
+    """Have the helper set the first usable address of those derived from this node's name. Return it and its claim.
+
+    The derived addresses are numbered by `attempt`, and the search starts with the one in `saved_claim`. Raises
+    SessionError if none is usable.
+    """
+    failure_reason = "each is inside a local network, or is the first or last address of the net"
     own_subnets = [route.network for route in config.routes]
-    for attempt in order_first_attempts(pinned.own_range, pinned.node_name, claim.attempt, own_subnets):
+    for attempt in order_first_attempts(pinned.own_range, pinned.node_name, saved_claim.attempt, own_subnets):
         try:
             address = await helper.set_address(attempt)
         except HelperRefused as refusal:
             if refusal.errno == EADDRNOTAVAIL:
-                continue
-            reason = str(refusal)
+                continue  # only this address is unusable
+            failure_reason = str(refusal)  # any other refusal ends the search
             break
 
-        if attempt != claim.attempt:
-            claim = AddressClaim(attempt, seconds_since_2020())
-            log.warning("switching to overlay address %s, because the previous one cannot be used here", address)
-        return address, claim
+        if attempt == saved_claim.attempt:
+            return address, saved_claim
+        new_claim = AddressClaim(attempt, seconds_since_2020())
+        log.warning("switching to overlay address %s, because the previous one cannot be used here", address)
+        return address, new_claim
 
     fix = "set a different --overlay-net" if pinned.address_range is None else "use a token with a different --range"
     raise SessionError(
-        f"none of the overlay addresses for {pinned.node_name} in {pinned.own_range} can be used here: {reason}; {fix}"
+        f"none of the overlay addresses for {pinned.node_name} in {pinned.own_range} can be used here: "
+        f"{failure_reason}; {fix}"
     )
 
 
