@@ -86,8 +86,8 @@ class KeyRotation:
         self._logged_keys = local_node.keys  # as of the last `_report_changes`
         self._switch_deadline = monotonic() + MAX_SWITCH_DELAY_S  # see `_choose_encryption_key`
         self._aged_at = monotonic()  # the last `_age_keys`
-        self._needed_refreshed_at = -inf
-        self._needed_fingerprints: list[bytes] = []  # of the keys with which the known nodes last answered
+        self._last_used_refreshed_at = -inf
+        self._last_used_fingerprints: list[bytes] = []  # of the keys with which the known nodes last answered
         self._changed = asyncio.Event()
         self._save_lock = asyncio.Lock()
 
@@ -164,7 +164,7 @@ class KeyRotation:
         return {
             "fingerprint": key.fingerprint.hex(),
             "state": role.value,
-            "epoch": key.epoch or None,
+            "epoch": key.epoch or None,  # when the key was made; the mesh's first key has 0
             "seconds_left": seconds_left,
             "without": sorted(lacking),
             "unknown": undetermined,
@@ -311,21 +311,20 @@ class KeyRotation:
             return is_saved
 
     def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
-        """Return the key to encrypt with. That is the primary key, unless a live member couldn't decrypt with it.
-
-        Such a member is lagging, and this node then uses the key with which that member last answered. Two kinds lag:
-
-        Go nodes                           They never get a new key, so they count for as long as they are live.
-        members without the primary key    The key may have been sent to this node alone. They only count for
-                                           MAX_SWITCH_DELAY_S, since a hostile member can invent nodes that lack it.
-        """
-        may_still_wait = monotonic() < self._switch_deadline
+        """Return the key to encrypt with: the primary key, unless a live member lags behind and still needs another."""
+        is_before_deadline = monotonic() < self._switch_deadline
         holders = self._find_key_holders()
         live_names = {member.name for member in self._node.members() if member.is_live}
+
+        # Go nodes never get a new key, so they lag for as long as they are live.
         lagging_names = live_names.intersection(holders.go_nodes)
-        if may_still_wait:
+
+        # Other members may lack the primary key too, since it may have been sent to this node alone. Wait for them for
+        # at most MAX_SWITCH_DELAY_S, or a hostile member could block the switch by inventing nodes that lack the key.
+        if is_before_deadline:
             lagging_names.update(holders.get_members_without(keys.primary.fingerprint))
 
+        # Use a key with which a lagging member last answered (its `working_key`), if this node still holds one.
         lagging_fingerprints = {node.working_key for node in self._known_nodes.nodes if node.name in lagging_names}
         for key in keys.held:
             if key.fingerprint in lagging_fingerprints:
@@ -345,25 +344,30 @@ class KeyRotation:
         """Return whether `key` is the primary key, or is about to expire while a missing member needs it."""
         if key.seconds_left is None:
             return True
-        return key.seconds_left <= MIN_GRACE_S and key.fingerprint in self._needed_fingerprints
+        return key.seconds_left <= MIN_GRACE_S and key.fingerprint in self._last_used_fingerprints
 
     def _age_keys(self) -> None:
-        """Deduct the elapsed time from each key, and drop those that have expired, which wakes `run`.
+        """Deduct the elapsed time from each key's lifetime. Drop the keys that have expired, and if so, wake `run`.
 
-        A key doesn't expire while some known node last answered with it, because that node may be absent and lack the
-        newer keys. `_needed_fingerprints` lists these keys, and is refreshed at most once per MIN_APPLY_INTERVAL_S.
+        An absent node may lack the newer keys. So the key with which a known node last answered is kept from expiring.
         """
         now = monotonic()
-        before = self._local_node.keys
-        can_key_expire = before.seconds_until_next_drop is not None
-        if can_key_expire and now >= self._needed_refreshed_at + MIN_APPLY_INTERVAL_S:
-            self._needed_refreshed_at = now
-            self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
-            self._needed_fingerprints = self._known_nodes.get_needed_keys()
+        old_keys = self._local_node.keys
 
-        self._local_node.keys = cluster_keys.advance_time(before, now - self._aged_at, self._needed_fingerprints)
+        # Refresh the list of the keys with which the known nodes last answered.
+        can_key_expire = old_keys.seconds_until_next_drop is not None
+        is_refresh_due = now >= self._last_used_refreshed_at + MIN_APPLY_INTERVAL_S
+        if can_key_expire and is_refresh_due:
+            self._last_used_refreshed_at = now
+            self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
+            self._last_used_fingerprints = self._known_nodes.get_needed_keys()
+
+        elapsed_s = now - self._aged_at
+        self._local_node.keys = cluster_keys.advance_time(old_keys, elapsed_s, self._last_used_fingerprints)
         self._aged_at = now
-        if len(self._local_node.keys.held) != len(before.held):
+
+        has_dropped_key = len(self._local_node.keys.held) != len(old_keys.held)
+        if has_dropped_key:
             self._changed.set()
 
     def _report_changes(self, keys: ClusterKeys) -> None:
