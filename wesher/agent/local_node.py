@@ -184,13 +184,12 @@ class LocalNode:
     async def change(
         self, *, session: HelperSession | None = None, keys: ClusterKeys | None = None, encryption_key: bytes = b""
     ) -> bool:
-        """Save a new `session` or new `keys`, then advertise them. Return whether they were saved.
+        """Switch to a new `session` or new `keys`, save the state file and advertise. Return whether they are saved.
 
-        This stores `session` in `self.session`, but leaves it to the caller to store `keys` in `self.keys`. Gossip then
-        encrypts with `encryption_key` if that is one of the new `keys`, and otherwise with their primary key.
-
-        If the write fails, new keys are used but not advertised. A new overlay address is advertised anyway, because
-        the helper already uses it.
+        session           Replaces `self.session`. Its overlay address is advertised even if the write fails, because
+                          the helper already uses it.
+        keys              Are given to gossip, but only advertised once they are saved. The caller sets `self.keys`.
+        encryption_key    The one of `keys` with which gossip is to encrypt. The default is their primary key.
         """
         if session is not None:
             self.session = session
@@ -351,13 +350,16 @@ class LocalNode:
     async def join(self, endpoint: Endpoint) -> PushPullFinished:
         """Do a push/pull with the node at `endpoint`, and return the result.
 
-        That node is first asked for its members in two cases: to choose this node's metadata format, if that is still
-        unknown, and to wait for it to finish starting, if it may be a Go node.
+        In two cases, that node is first asked for its member list:
+
+        - This node has yet to choose its metadata format, which depends on the members.
+        - That node may be a Go node, which must have finished starting before this one joins.
         """
         needs_format = not self._meta_format.is_known
         if needs_format or self._may_be_go_node(endpoint):
             view = await self._query_view_once_started(endpoint)
-            if view.failure and not view.is_unreadable:  # if it is just unreadable, another key may still work
+            may_have_other_key = view.is_unreadable  # then go on, because the push/pull tries all of this node's keys
+            if view.failure and not may_have_other_key:
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
             if needs_format:
                 members = [Member.from_push_pull_entry(entry) for entry in view.nodes]
