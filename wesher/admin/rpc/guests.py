@@ -232,17 +232,17 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
             return Done()
 
         if belongs_to_other_mesh:
-            guest_link.require_unclaimed(text)  # we may only take the link over if that mesh has stopped using it
+            guest_link.require_unclaimed(text)  # raises if the other mesh is still using the link
         _check_request(request, instance)
         guest_link.require_programs()
         _check_expiry_support(request)
 
         present_guests = read_guests(old_text)
         wanted_guests = list(_convert_guests(request, daemon, present_guests))
-        _check_adoption(present_guests, wanted_guests)
+        _refuse_dropping_manual_guests(present_guests, wanted_guests)
 
         claim = Claim(instance.get_unit(), request.port)
-        new_text = _plan_interface(old_text, request.net, claim, settings.parse("overlay-net"))
+        new_text = _make_link_text(old_text, request.net, claim, settings.parse("overlay-net"))
         if request.sealed_key:
             new_text = replace_private_key(new_text, _open_sealed_key(request.sealed_key, settings, instance))
         new_text = _add_guests(new_text, wanted_guests)
@@ -255,7 +255,7 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
 def _stop_serving(text: str) -> None:
     """Make the link dormant if a mesh file has claimed it. Raises CommandError if it has a guest added by hand."""
     if read_claim(text):
-        _check_adoption(read_guests(text), wanted=())
+        _refuse_dropping_manual_guests(read_guests(text), wanted=())
         guest_link.make_dormant(text)
 
 
@@ -335,12 +335,15 @@ def _check_request(request: ServeGuests, instance: Instance) -> None:
 
 
 def _check_guests(guests: Sequence[protocol.Guest], net: Network, retired: Retired) -> None:
-    """Check that each guest has a valid name, key and address in `net`, none of which is retired or used twice."""
-    retired_identifiers = {*retired.keys, *retired.addresses}
+    """Check that each guest has a valid name, key and address in `net`, and shares none of them with another guest.
+    Refuse the keys and addresses of removed guests, which are in `retired`."""
+    network_address = net[0]
+    node_address = net[1]
+    broadcast_address = net[-1]
 
-    # The names, keys and addresses that are in use. At first, those are the network's own address, this node's, and the
-    # broadcast address.
-    used_identifiers: set[object] = {net[0], net[1], net[-1]}
+    # An identifier is a name, a key or an address. Their types differ, so one set can hold all three kinds.
+    retired_identifiers = {*retired.keys, *retired.addresses}
+    used_identifiers: set[object] = {network_address, node_address, broadcast_address}
     for guest in guests:
         identifiers = {check_guest_name(guest.name.raw), guest.public_key, guest.address}
         if identifiers & retired_identifiers:
@@ -371,16 +374,22 @@ def _collect_excepted_networks(guests: Sequence[Guest]) -> set[Network]:
     return networks
 
 
-def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
-    """Yield the request's guests in the form in which the link's file stores them. `present` are those in it now."""
-    # A guest that uses this node as its exit must not reach the public addresses of this node or its router.
-    outer_addresses: tuple[Network, ...] = ()
-    if any(guest.has_exit for guest in request.guests):
-        former_outer_addresses = _collect_excepted_networks(present)  # used if the lookup fails
-        outer_addresses = guest_link.list_outer_addresses(daemon, request.host, former_outer_addresses)
+def _list_forbidden_addresses(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> tuple[Network, ...]:
+    """Return the public addresses of this node and its router, which guests must not reach through this exit node.
 
+    If a lookup fails, the addresses that are forbidden to the `present` guests stay forbidden.
+    """
+    if not any(guest.has_exit for guest in request.guests):
+        return ()
+    return guest_link.list_outer_addresses(daemon, request.host, _collect_excepted_networks(present))
+
+
+def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
+    """Yield the request's guests in the form in which the link's file stores them. `present` are the guests that the
+    file has now."""
+    forbidden_addresses = _list_forbidden_addresses(request, daemon, present)
     for guest in request.guests:
-        if not guest.public_key or not guest.address:  # `_check_guests` has refused these already
+        if not guest.public_key or not guest.address:  # only for mypy: `_check_guests` has refused such a guest
             continue
 
         uses_name_server = guest.has_names or guest.has_exit
@@ -391,13 +400,13 @@ def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Gues
             reach=guest.reach,
             names=daemon.interface if uses_name_server else "",  # the mesh whose names the guest may look up
             has_exit=guest.has_exit,
-            excepted=outer_addresses if guest.has_exit else (),  # what the guest must not reach through the exit
+            excepted=forbidden_addresses if guest.has_exit else (),
             is_from_file=True,
             expires_at=guest.expires_at,
         )
 
 
-def _check_adoption(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:
+def _refuse_dropping_manual_guests(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:
     """Raise CommandError if a guest that was added by hand would be lost, because it isn't among the `wanted` ones."""
     adopted = {(guest.public_key, guest.address) for guest in wanted}
     for guest in present:
@@ -409,31 +418,41 @@ def _check_adoption(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:
             )
 
 
-def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network) -> str:
-    """Return the link's new file, without its guests. Raises CommandError if its network or its port is taken.
+def _make_link_text(old_text: str, net: Network, claim: Claim, overlay_net: Network) -> str:
+    """Return the new text of the link's file, with no guests in it yet.
 
-    `text` is the present file, or "" if there is none. Its key stays, since every guest's device knows it.
+    `old_text` is "" if there is no file. Otherwise its key is kept, since every guest's device knows it. `claim` names
+    the mesh that manages the link, and the port to which guests connect. Raises CommandError if this host uses the
+    network or the port for something else.
     """
-    if not text:
+    if not old_text:
         _require_free_net(net, overlay_net)
         _require_free_port(claim.port)
-        return claim_link(guest_link.make_initial_text(net, claim.port), claim, net, claim.port)
+        initial_text = guest_link.make_initial_text(net, claim.port)
+        return claim_link(initial_text, claim, net, claim.port)
 
-    link = read_link(text)
-    present_claim = read_claim(text)
+    old_link = read_link(old_text)
+    listen_port = _choose_listen_port(old_link.port, read_claim(old_text), claim)
 
-    # Guests connect to `claim.port`, while the link listens on `link.port`. The two may differ on purpose, because a
-    # router may forward one to the other. So keep the listening port unless the claim changes.
-    is_claim_changed = present_claim is not None and present_claim != claim
-    port = claim.port if is_claim_changed else link.port
-
-    # A dormant link is down and only keeps its key, so something else may have taken its network or its port.
-    is_dormant = guest_link.is_dormant(text)
-    if is_dormant or net != link.address.network:
+    # Check the network and the port if they are new. If the link is dormant (down, and only kept for its key), check
+    # the old ones too, because another program may have started to use them.
+    is_dormant = guest_link.is_dormant(old_text)
+    if is_dormant or net != old_link.address.network:
         _require_free_net(net, overlay_net)
-    if is_dormant or port != link.port:
-        _require_free_port(port)
-    return claim_link(text, claim, net, port)
+    if is_dormant or listen_port != old_link.port:
+        _require_free_port(listen_port)
+    return claim_link(old_text, claim, net, listen_port)
+
+
+def _choose_listen_port(old_listen_port: int, old_claim: Claim | None, new_claim: Claim) -> int:
+    """Return the port on which the link is to listen.
+
+    Guests connect to the claim's port, and a router may forward that to a different listening port. So the listening
+    port is kept, unless an existing claim changes.
+    """
+    if old_claim is None or old_claim == new_claim:
+        return old_listen_port
+    return new_claim.port
 
 
 def _require_free_net(net: Network, overlay_net: Network) -> None:

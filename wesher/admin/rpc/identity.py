@@ -134,13 +134,14 @@ def prepare(unit: str, request: PrepareIdentity) -> NewKeys:
 
 
 def begin(unit: str, request: ChangeIdentity) -> Trying:
-    """Start the trial of a new name or address in the background. Raises CommandError if it can't begin."""
+    """Start the trial of a new name or address in the background, and return the address that the node is expected to
+    get. Raises CommandError if the trial can't begin."""
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):  # wait for the lock silently
         undo_abandoned_trial(unit, file, report=lambda _: None)
         settings = _read_settings(unit, file)
         daemon = get_daemon(settings)
-        changes, options = _check(settings, request)
+        setting_changes, options = _check(settings, request)
 
         old_name = daemon.settings.find("node-name")
         old_key = daemon.settings.find("public-key") or ""
@@ -157,10 +158,15 @@ def begin(unit: str, request: ChangeIdentity) -> Trying:
         record = prepare_record(file, settings, change.old, change.new)
         trial = IdentityTrial(unit, file, daemon, baseline, record, change.approval)
 
-        new_text = apply_changes(file.read(), changes)
-        find_login_fault = partial(_find_login_fault, file)
-        _detach(file, partial(trial.run, new_text, find_extra_fault=find_login_fault))
+        new_text = apply_changes(file.read(), setting_changes)
 
+        def run_trial() -> None:
+            # The trial's last test is that the owner can log in again.
+            trial.run(new_text, find_extra_fault=partial(_find_login_fault, file))
+
+        _detach(file, run_trial)
+
+    # A node without a static address starts with the first of the addresses that are derived from its name.
     address = options.address or derive(options.overlay_net, change.new.name.encode("ascii"), attempt=0)
     return Trying(address=address)
 
@@ -236,25 +242,21 @@ def _encode_base64(data: bytes) -> str:
 
 
 def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
-    """Call `run` in a child that outlives the login, and shares the caller's lock.
+    """Fork a child that calls `run` once this process has exited. The child outlives the login, and inherits the lock.
 
-    The child waits until this process has exited. If `run` fails, the reason is left in a file, for `report` to read.
+    If `run` fails, the child leaves the reason in a file, for `report` to read.
     """
-    # Write a reason in advance, in case the child is killed. Otherwise the child replaces or deletes it.
+    # A child that is killed can't write a reason, so write one for that case in advance.
     write_file(_locate_failure(file), b"the change was interrupted, and the previous settings are back", durable=False)
     ignore_signals()
-    parent = os.getpid()
-    if os.fork() != 0:
+    parent_pid = os.getpid()
+    is_parent = os.fork() != 0
+    if is_parent:
         return
 
     try:
-        os.setsid()
-        nowhere = os.open(os.devnull, os.O_RDWR)
-        for fd in range(3):
-            os.dup2(nowhere, fd)
-
-        while os.getppid() == parent:
-            time.sleep(_POLL_INTERVAL_S)
+        _leave_login_session()
+        _await_parent_exit(parent_pid)
         time.sleep(_HANDOVER_S)  # let the parent's answer reach the owner before `run` takes the tunnels down
 
         run()
@@ -263,6 +265,19 @@ def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
         write_file(_locate_failure(file), str(error).encode(), durable=False)
     finally:
         os._exit(0)
+
+
+def _leave_login_session() -> None:
+    """Start a new session, and redirect standard input, output and error to /dev/null."""
+    os.setsid()
+    nowhere = os.open(os.devnull, os.O_RDWR)
+    for fd in range(3):
+        os.dup2(nowhere, fd)
+
+
+def _await_parent_exit(parent_pid: int) -> None:
+    while os.getppid() == parent_pid:  # an orphan gets another parent
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _find_login_fault(file: SettingsFile) -> str:
@@ -293,16 +308,15 @@ def _await_owner(file: SettingsFile) -> bool:
 def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
     """Answer the owner's poll with this node's identity, or with Trying as long as a change is under way.
 
-    During a trial, `_await_owner` creates a flag file and waits for it to disappear. A poll that `confirms` deletes
-    that file, and so tells the trial that the owner can still log in.
+    If `request.confirms` is set, also tell a waiting trial that the owner can still log in.
     """
     file = SettingsFile.of_service(unit)
     if request.confirms:
         with suppress(FileNotFoundError):
-            os.unlink(_locate_waiting_flag(file))
+            os.unlink(_locate_waiting_flag(file))  # `_await_owner` is waiting for this file to disappear
 
-    # Don't take the lock during a trial. Suppose that the trial's process has died, and the service starts while this
-    # poll holds the lock. The service would conclude that the trial is still running, and would not roll it back.
+    # Don't take the lock during a trial. When the service starts, it rolls back a trial whose process has died, and it
+    # recognises such a trial by the lock being free. If this poll held the lock just then, there would be no rollback.
     if file.is_on_trial:
         return Trying()
 
@@ -314,19 +328,20 @@ def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
 
 
 def _describe_current_identity(unit: str, file: SettingsFile) -> protocol.Identity:
-    """Return the identity that this node has outside a trial. The caller must hold the lock.
+    """Return this node's identity, and why the last trial failed, if it did. The caller must hold the lock.
 
-    In a mesh with an owner, a trial leaves one key unused: the old one if it succeeded, or the new one if it was rolled
-    back. This first has the agent revoke that key, so whoever gets the answer knows that the revocation is under way.
+    In a mesh with an owner, first have the agent revoke the key that the last trial has left unused. So whoever gets
+    the answer knows that the revocation is under way.
     """
     settings = _read_settings(unit, file)
     node = get_daemon(settings).get(NodeStatus).node
 
     public_key = None
     if settings.get_text("owner"):
-        retire_loser(file)
-        # Read the key from disk instead of trusting the agent. Of the old and the new key, wesher-owner revokes the one
-        # that isn't reported here.
+        retire_loser(file)  # revokes the old key after a successful trial, and the new key after a rollback
+
+        # wesher-owner keeps the key that is reported here, and revokes the other one. A hostile agent could report the
+        # wrong key, so read it from disk.
         public_key = read_public_key(settings.get_text("key-dir"), settings.get_text("interface"))
 
     failure = read_text(_locate_failure(file))

@@ -24,10 +24,11 @@ _DEADLINES_FILE: Final = "/run/wesher.guests.probes"
 
 
 def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
-    """Add the probe, a throwaway peer, to the guests' link, and return the link's public key and the endpoint's port.
+    """Add a probe to the guests' link: a throwaway peer with which the owner tests whether guests can connect.
 
-    The answer has no key unless this mesh has a link that is up. Raises UserError if the probe's key is a guest's or wg
-    fails, ValueError if the link's file is damaged, and OSError if the deadline can't be saved.
+    Return the link's public key and the port to which guests connect. If the link is down or isn't this mesh's, add
+    nothing and return no key. Raises UserError if the probe's key is a guest's or wg fails, ValueError if the link's
+    file is damaged, and OSError if the probe's deadline can't be saved.
     """
     key = encode_key(request.public_key)
     with guest_link.lock_file() as text:
@@ -39,10 +40,10 @@ def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
         if key in _list_guest_keys(text) or key in guest_link.read_routed_peers():
             raise CommandError("a guest's key cannot be used to test the endpoint")
 
-        # Clean up after earlier tests: a probe is stale unless it has a deadline that still lies ahead.
+        # Remove the probes that earlier tests have left behind.
         deadlines = _read_future_deadlines()
-        stale_probes = _list_probes(text).difference(deadlines)
-        guest_link.disconnect(stale_probes)
+        unexpired_probes = set(deadlines.keys())
+        guest_link.disconnect(_list_probes(text) - unexpired_probes)
 
         deadlines[key] = int(clock.uptime()) + PROBE_LIFETIME_S
         _write_deadlines(deadlines)
