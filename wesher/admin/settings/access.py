@@ -38,25 +38,23 @@ def leave_out_former_guests(
 ) -> list[Client]:
     """Return the `clients` without the former guests, whose connections are meant to be cut off.
 
-    A guest remains if both the `old` and the `new` settings admit it. `overlay_addr` is this node's, if it is known.
+    `overlay_addr` is this node's, if it is known.
     """
     remaining_guests = _collect_guest_addresses(old) & _collect_guest_addresses(new)
-    old_nets = list_guest_nets(old)
-    new_nets = list_guest_nets(new)
+    old_guest_nets = list_guest_nets(old)
+    new_guest_nets = list_guest_nets(new)
 
     def is_former_guest(client: Client) -> bool:
         if client.address in remaining_guests:
             return False
-        if covers(old_nets, client.address):
+        if covers(old_guest_nets, client.address):
             return True
-        if not covers(new_nets, client.address):
-            return False
-
-        # The client's address is in a network that the new settings are about to give to guests. If the client is
-        # connected to this node's overlay address, it is just a socket left by a guest that was removed long ago.
-        # Otherwise it may be an ordinary host with the same addresses. Such a host must stay in the list, because the
-        # route to the new guest network could cut it off.
-        return client.local == overlay_addr
+        if covers(new_guest_nets, client.address):
+            # This network isn't for guests yet, so the client is one of two things:
+            # - A guest that was removed long ago, and has left a socket connected to this node's overlay address.
+            # - An ordinary host. The trial must watch it, because the route to the new guests could cut it off.
+            return client.local == overlay_addr
+        return False
 
     return [client for client in clients if not is_former_guest(client)]
 

@@ -15,7 +15,7 @@ from wesher.admin.settings.access import leave_out_former_guests, list_guest_net
 from wesher.admin.settings.clients import Client, list_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity import Baseline, IdentityTrial, check_is_free, prepare_record
-from wesher.admin.settings.identity_record import Identity
+from wesher.admin.settings.identity_record import Identity, IdentityRecord
 from wesher.admin.settings.journal import read_messages
 from wesher.admin.settings.planning import SettingsPlan, get_daemon
 from wesher.admin.settings.service import GATEWAY_UNIT, list_units, restart
@@ -119,15 +119,19 @@ def _restart_without_trial(unit: str, file: SettingsFile, text: str, other_units
 def _restart_on_trial(
     unit: str, file: SettingsFile, plan: SettingsPlan, other_units: Sequence[str], note: Callable[[str], None]
 ) -> bool:
-    """Try the plan's settings, and return whether there were other nodes to test them with. Raises CommandError if
-    they are refused or rolled back."""
+    """Restart the service with the plan's settings, and roll them back if they do harm.
+
+    Return whether the node had a tunnel beforehand, since only then could the settings be tested against other nodes.
+    Raises CommandError if the settings are refused or rolled back.
+    """
     old = plan.settings
     new = plan.options
     daemon = get_daemon(old)
-    update_setup(interface=daemon.interface, service=unit)
+    update_setup(interface=daemon.interface, service=unit)  # so that advice in error messages names this service
 
-    # The trial watches the open connections, other than those of gossip and of former guests.
-    clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
+    # The open connections must survive the change, except for gossip and those of guests that are being removed.
+    gossip_port = old.get_text("cluster-port")
+    clients = [client for client in list_clients() if str(client.port) != gossip_port]
     guest_nets = list_guest_nets(old) + list_guest_nets(plan.new_settings)
     if guest_nets:
         clients = leave_out_former_guests(clients, old, plan.new_settings, _find_overlay_addr(daemon))
@@ -135,6 +139,7 @@ def _restart_on_trial(
     is_mtu_new = str(new.mtu) != old.get_text("mtu")
     mtu_to_test = new.mtu if is_mtu_new else 0  # 0 skips the test with large packets
 
+    # A new name or address needs a special kind of trial.
     identity_trial = _plan_identity_change(unit, file, daemon, clients, old, new)
     if identity_trial is not None:
         if identity_trial.before.overlay_clients:
@@ -159,10 +164,18 @@ def _find_overlay_addr(daemon: Daemon) -> Address | None:
 def _plan_identity_change(
     unit: str, file: SettingsFile, daemon: Daemon, clients: Sequence[Client], old: Settings, new: StartOptions
 ) -> IdentityTrial | None:
-    """Return the trial that gives the node its new name or address, or None if an ordinary trial will do. Raises
-    CommandError for a name or address that the node can't have."""
-    is_address_new = str(new.address or "") != old.get_text("address")
-    is_name_setting_new = (new.node_name or "") != old.variables.get(NODE_NAME_OPTION.env_var, "")
+    """Return the trial that gives the node its new name or address.
+
+    Return None if an ordinary trial will do: neither changes, the node is down, or the mesh has an owner. Raises
+    CommandError for a name or address that the node can't have.
+    """
+    old_address_setting = old.get_text("address")
+    new_address_setting = str(new.address or "")
+    is_address_new = new_address_setting != old_address_setting
+
+    old_name_setting = old.variables.get(NODE_NAME_OPTION.env_var, "")
+    new_name_setting = new.node_name or ""
+    is_name_setting_new = new_name_setting != old_name_setting
     if not is_name_setting_new and not is_address_new:
         return None
 
@@ -175,6 +188,7 @@ def _plan_identity_change(
         refuse_unsigned_change(daemon, status, new)
         return None
 
+    # The setting can change while the name stays the same, because the default is the host name.
     former_name = daemon.settings.recall("node-name") or status.node.name.raw
     new_name = new.node_name or os.uname().nodename
     if new_name == former_name and not is_address_new:
@@ -182,12 +196,17 @@ def _plan_identity_change(
     check_is_free(daemon, new_name, new.address)
 
     before = Baseline.take(daemon, clients)
-    has_namesake = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
-
-    # After the trial, the mesh is told to forget whichever name in the record this node doesn't have.
-    if has_namesake:
-        # Another node has the former name too, so the mesh must not forget it. Leave it out of the record.
-        record = prepare_record(file, old, Identity(new_name), Identity(new_name))
-    else:
-        record = prepare_record(file, old, Identity(former_name), Identity(new_name))
+    record = _prepare_name_record(file, old, before, former_name, new_name)
     return IdentityTrial(unit, file, daemon, before, record)
+
+
+def _prepare_name_record(
+    file: SettingsFile, settings: Settings, before: Baseline, former_name: str, new_name: str
+) -> IdentityRecord:
+    """Return the record of the node's names before and after a trial. Once the trial is over, the mesh is told to
+    forget each recorded name that the node doesn't have."""
+    is_former_name_shared = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
+    if is_former_name_shared:
+        # The mesh must not forget the other node that has the former name. So record the new name in its place.
+        return prepare_record(file, settings, old=Identity(new_name), new=Identity(new_name))
+    return prepare_record(file, settings, old=Identity(former_name), new=Identity(new_name))
