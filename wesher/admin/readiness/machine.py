@@ -399,15 +399,18 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
     """Warn if a unit needs a daemon-reload or has a setting that belongs in the file, and report a hosts file or a
     disk that would keep the helper from starting."""
     yield from map(warning, describe_misplaced_settings(service))
-    for settings in (service.settings, service.helper):
-        if settings and settings["NeedDaemonReload"]:
+    agent_unit = service.settings
+    helper_unit = service.helper
+    for unit in (agent_unit, helper_unit):
+        if unit and unit["NeedDaemonReload"]:
             yield warning(
-                f"{settings['Id']} has changed since systemd loaded it, and this check uses the loaded version; "
+                f"{unit['Id']} has changed since systemd loaded it, and this check uses the loaded version; "
                 "to load the new one: systemctl daemon-reload"
             )
 
-    # systemd reports that it opens a file as standard input, but not which one. The helper needs its hosts file there.
-    if service.helper and service.helper["StandardInput"] == "file":
+    # systemd passes the hosts file to the helper as standard input. The unit's property only says "file", without a
+    # path, so assume that the path is `hosts_file`.
+    if helper_unit and helper_unit["StandardInput"] == "file":
         reason = _find_open_error(hosts_file)
         if reason is not None:
             yield error(

@@ -61,15 +61,16 @@ def check_bind_address(start: PlannedStart) -> CheckOutput:
         raise start.bind_address
     bound = start.bind_address.bind
     advertised, why = start.advertised_addr
-    report = start.address_report  # how the nodes in --join see this one, or None if none has said
+    report = start.address_report  # how a node in --join sees this one, or None if none has said
     assert advertised is not None  # noqa: S101 - something is bound
 
-    if report is None and start.is_running and not start.is_address_fixed:
-        # The running daemon may have learned another address than the one predicted here.
+    # A running daemon may have learned an address that this check can't predict.
+    is_address_uncertain = report is None and start.is_running and not start.is_address_fixed
+    if is_address_uncertain:
         yield ok(f"{bound} is bound; `sudo wesher status` shows the advertised address")
-    elif report is not None and not report.is_reached:
+    elif report is not None and not report.is_reached:  # the other node has failed to connect back
         yield ok("this node is behind NAT or a firewall, so it gossips through its tunnels")
-    elif report is not None and not is_of_this_host(report.source):  # NAT translates the address
+    elif report is not None and not is_of_this_host(report.source):  # the other node sees a NAT's address
         yield ok(f"{bound} is bound, {report.source} is advertised (other nodes reach this node at that address)")
     else:
         yield ok(f"{bound} is bound, {advertised.ip} is advertised ({why})")
@@ -137,22 +138,22 @@ def _describe_start_without_join(start: PlannedStart) -> str:
 def _rate_contact(
     name: str, result: ContactResult, gossip_port: int, wireguard_port: int, get_port_advice: Callable[[], str]
 ) -> tuple[Level, str]:
-    """Return the finding for one contact in --join, given the `result` of probing it."""
-    best = result.best_result
-    if result.failure:
+    """Return the finding for one contact in --join, given the `result` of probing its addresses."""
+    best = result.best_result  # for the address that answered, or else for the last one tried
+    if result.failure:  # no address could be tried
         failure = Fault[result.failure]()
         return warning(f"{name}: {failure}")
-    if best is None:  # nothing has failed, and yet no address was probed
+    if best is None:  # all the addresses were skipped, because they are this node's
         return ok(f"{name} is this node itself, and is skipped")
 
-    fault = find_contact_fault(name, best, (gossip_port, wireguard_port), get_port_advice)
-    if fault:
-        # This node is behind NAT or a firewall if the contact has tried to connect back to it and failed. A Go node
-        # doesn't try, and leaves the field at None.
-        is_hidden = best.is_own_ip_reached is False
-        if fault.fault is Fault.UDP_CLOSED and is_hidden:
-            fault = Fault.ONLY_TCP(**fault.values)  # such a node can fall back on TCP
-        return warning(f"{name}: {fault}")
+    diagnosis = find_contact_fault(name, best, (gossip_port, wireguard_port), get_port_advice)
+    if diagnosis:
+        # The contact has tried to connect back to us, and failed. (A Go wesher doesn't try, which gives None.)
+        are_we_behind_nat = best.is_own_ip_reached is False
+        if diagnosis.fault is Fault.UDP_CLOSED and are_we_behind_nat:
+            # A node behind NAT or a firewall can fall back on TCP.
+            return warning(f"{name}: {Fault.ONLY_TCP(**diagnosis.values)}")
+        return warning(f"{name}: {diagnosis}")
 
     is_udp_tested = best.is_udp_answered is not None
     if not is_udp_tested:
@@ -194,32 +195,34 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
 
 def check_backend(start: PlannedStart) -> CheckOutput:
     """Report which WireGuard would be used, the kernel's or wireguard-go. Raises LaunchError if there is none."""
-    # A separate helper can't start wireguard-go. Unless systemd does that for it, it must use what is there already.
+    # A separate helper can't start wireguard-go itself. If systemd won't either, only a running one can be used.
     is_separate_helper = Component.HELPER in start.components
     if is_separate_helper and not _can_service_start_wireguard_go(start):
         yield from _check_helper_backend(start)
         return
 
-    kind = start.options.wireguard
-    if kind == "userspace":
+    if start.options.wireguard == "userspace":
         yield from _check_wireguard_go(start)
-        return
+    else:
+        yield from _check_kernel_backend(start)
 
-    is_in_kernel = predict_kernel_wireguard()
+
+def _check_kernel_backend(start: PlannedStart) -> CheckOutput:
+    """Report whether the kernel has WireGuard. If it may not, check wireguard-go as the fallback.
+
+    --wireguard=kernel allows no fallback. In that case, raise LaunchError if the kernel is known to lack WireGuard.
+    """
+    is_in_kernel = predict_kernel_wireguard()  # None if there is no way to tell
     if is_in_kernel:
         yield ok("in the kernel")
         return
-
-    # Either the kernel lacks WireGuard, or there is no way to tell.
-    is_support_unknown = is_in_kernel is None
-    is_support_missing = is_in_kernel is False
-    if is_support_unknown:
+    if is_in_kernel is None:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
 
-    may_fall_back = kind != "kernel"
-    if may_fall_back:
+    kind = start.options.wireguard
+    if kind != "kernel":
         yield from _check_wireguard_go(start)
-    elif is_support_missing:
+    elif is_in_kernel is False:
         raise make_no_wireguard_error(kind)
 
 
@@ -414,15 +417,16 @@ def _check_names_in_rules(start: PlannedStart) -> CheckOutput:
     node_names = dict.fromkeys([start.pinned.node_name, *start.known_names])
     guest_names = [guest.name for guest in start.options.guests]
     all_names = [*node_names, *guest_names]
+    knows_other_nodes = len(node_names) > 1
 
     for rule in start.pinned.allow:
-        if rule == NOBODY:
+        if rule == NOBODY:  # this rule is meant to match no name
             continue
         text = describe_value((rule,))
         matching_names = [escape_name(name) for name in all_names if matches_name(rule.names, name)]
         if matching_names:
             yield ok(f"{text} applies to {abbreviate_list(matching_names)}")
-        elif len(node_names) > 1:
+        elif knows_other_nodes:
             yield warning(f"{text} matches no known node")
         else:
             yield ok(f"{text} is not checked, because this node knows no others yet")

@@ -202,10 +202,14 @@ class PlannedStart:
     @property
     def probe_settings(self) -> ProbeSettings:
         """The settings for probing other nodes, with the keys that a start would have."""
-        bind_addr = IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind
+        any_address = IPv4Address(0)
+        bind_addr = any_address if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind
+
+        # A probe that has a node name also asks the contact at which address it sees this node. With a fixed address,
+        # there is no need to ask.
         if self.is_address_fixed:
-            advertised_addr = make_endpoint(self.config.advertised_addr, 0).ip
-            node_name = ""  # without a name, a probe doesn't ask the contact how it sees this node
+            advertised_addr = make_endpoint(self.config.advertised_addr, port=0).ip  # only converts the packed address
+            node_name = ""
         else:
             advertised_addr = None
             node_name = self.pinned.node_name
