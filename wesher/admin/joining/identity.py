@@ -64,8 +64,10 @@ def check_invited_name(service: InstalledService, invited: str) -> None:
     a member already, or it has settings from a mesh file, whose access rules were meant for that name.
     """
     text = read_text(service.settings_file)
-    # WESHER_NODE_NAME only applies if the helper runs as a service of its own, which it doesn't without systemd.
-    is_manual = isinstance(service, ManualService)
+    is_manual = isinstance(service, ManualService)  # this host has no systemd
+
+    # Find the host's present name. Without systemd, the helper isn't a service of its own, so WESHER_NODE_NAME has no
+    # effect. Blank it in that case, or `find_own_name` would use it.
     configured_name = "" if is_manual else service.find_setting("WESHER_NODE_NAME", text)
     settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured_name})
     present_name = find_own_name(settings)
@@ -78,14 +80,14 @@ def check_invited_name(service: InstalledService, invited: str) -> None:
             "so nothing was changed; change the host name, or ask for a token without a name"
         )
 
-    has_file_settings = bool(list_marked(text))
-    is_set_up = bool(configured_name) or has_file_settings or is_member(settings)
-    if not is_set_up:
+    has_mesh_file_settings = bool(list_marked(text))
+    is_tied_to_name = bool(configured_name) or has_mesh_file_settings or is_member(settings)
+    if not is_tied_to_name:
         return
 
     command = make_set_command(service)
     fix = f"run `{command} node-name={invited}`"
-    if has_file_settings:
+    if has_mesh_file_settings:
         fix += f", then `{command} --file mesh.toml` to get the settings for that name"
     raise CommandError(
         f"the token is for a node called {invited}, but this host is set up as {Name(present_name)}, so nothing was "

@@ -102,27 +102,35 @@ def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeSta
     Raises UserError unless the node has started, is signed and has a tunnel within WAIT_S. Raises ValueError for an
     invalid setting.
     """
-    # A pod has no systemd unit and no settings file. The code below expects a service, so describe one that consists of
-    # nothing but the environment.
-    unit = Service(words=(), variables=environment, settings={}, helper=None)
-    pod = InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
+    pod = _describe_as_service(environment)
     signing = SelfSigning.of(pod, _settle_owners(invitation, environment))
 
     deadline = time.monotonic() + WAIT_S
-    is_admitted = signing is None or _sign_before(deadline, signing)
-    has_tunnel = is_admitted and _await_tunnels(pod, deadline)
+    has_signing_failed = False
+    if signing is not None:  # only an autoscaling token can sign
+        has_signing_failed = not _sign_before(deadline, signing)
+    has_tunnel = False
+    if not has_signing_failed:
+        has_tunnel = _await_tunnels(pod, deadline)
 
-    # The status only arrives once the names of the peers with working tunnels are written, so they resolve after this.
+    # The agent only answers once the names of the peers with working tunnels are written. So after this call, the
+    # application can resolve those names.
     status = pod.read_status()
     if status is None:
         raise CommandError("the node has not started; see the logs of the containers wesher-helper and wesher-agent")
-    if not is_admitted:  # signing is refused while the helper's settings don't fit this token
+    if has_signing_failed:  # the node is running, so the cause is that the helper's settings don't fit this token
         raise CommandError("the node runs with the settings of another token; delete the pod")
     if not has_tunnel:
         for line in TunnelExaminer(pod.daemon).explain_status():
             warn(line)
         raise CommandError("no node has responded through its tunnel yet, so the application has to wait")
     return status
+
+
+def _describe_as_service(environment: Mapping[str, str]) -> InstalledService:
+    """Return a stand-in service for the pod, which has only an environment, and no systemd unit or settings file."""
+    unit = Service(words=(), variables=environment, settings={}, helper=None)
+    return InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
 
 
 def _sign_before(deadline: float, signing: SelfSigning) -> bool:

@@ -62,24 +62,27 @@ def strip_join_settings(text: str) -> str:
 
 
 def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapping[str, str]) -> str:
-    """Return `text`, the content of the environment file `path`, with `values` added. An empty value only removes what
-    an earlier `join` wrote. `others` are the administrator's settings from elsewhere.
+    """Return `text`, the content of the environment file `path`, with the token's `values` merged in.
+
+    The values replace what an earlier `join` wrote for the same variables, and an empty value is not written. The
+    administrator's settings are never replaced, whether they are in the file or, like `others`, in the service.
 
     Raises CommandError if a value conflicts with one of the administrator's, or is an overlay net or hosts suffix that
     is too risky to accept from a token.
     """
-    in_file = read_variables(strip_join_settings(text))
-    _refuse_conflicts(path, in_file, values)
+    administrator_settings = read_variables(strip_join_settings(text))
+    _refuse_conflicts(path, administrator_settings, values)
     _refuse_conflicts("the service", others, values)
 
     new_values = {}
     for name, value in values.items():
-        is_set_by_administrator = in_file.get(name) or others.get(name)
+        is_set_by_administrator = administrator_settings.get(name) or others.get(name)
         if value and not is_set_by_administrator:
             new_values[name] = value
     _refuse_risky_values(path, new_values)
 
-    return _insert_pairs(_remove_pairs(text, values.keys()), new_values)
+    text_without_old_values = _remove_pairs(text, values.keys())
+    return _insert_pairs(text_without_old_values, new_values)
 
 
 def _refuse_conflicts(source: str, settings: Mapping[str, str], values: Mapping[str, str]) -> None:
