@@ -192,23 +192,25 @@ def _await_answer() -> str:
 
 
 def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
-    """Go back to the previous release, close the trial, and report `fault` as its outcome. Every step can be repeated,
-    in case this is interrupted."""
-    is_other_release = trial.release != trial.previous
+    """Go back to the previous release, delete the new one, and report that the upgrade has failed with `fault`.
+
+    `baselines` say what worked before the upgrade. They are empty if an interruption has lost them. Every step can be
+    repeated, in case this is interrupted too.
+    """
+    may_delete_new_release = trial.release != trial.previous  # an upgrade can reinstall the same release
     try:
         _switch_to(trial.previous)
     except OSError:  # the disk may have filled up, so make room and try again
-        if is_other_release:
+        if may_delete_new_release:
             layout.delete_release(trial.release)
         _switch_to(trial.previous)
 
     _restart_with_previous(trial)
-    if not baselines:  # an interrupted run of `supervise` has lost those from before the upgrade
-        baselines = take_baselines()
-    remaining_fault = await_health(baselines)
+    health_baselines = baselines or take_baselines()
+    remaining_fault = await_health(health_baselines)
 
     _close_trial()
-    if is_other_release:
+    if may_delete_new_release:
         layout.delete_release(trial.release)
     _clean_up()
 

@@ -32,7 +32,8 @@ def uninstall(release: str, *, purge: bool) -> None:
     else:
         with layout.lock():
             shut_down(release)
-            layout.remove_files(kept=run_take_over(release, "--list"))
+            go_wesher_files = run_take_over(release, "--list")
+            layout.remove_files(kept=go_wesher_files)
         if has_systemd():
             systemctl("daemon-reload")
 

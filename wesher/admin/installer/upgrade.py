@@ -82,7 +82,7 @@ def start(name: str, source: BinaryIO, own_release: str) -> None:
             path = error.filename or ROOT
             raise UserError(f"cannot write {path}: {error.strerror}; fix that and try again") from None
         finally:
-            if not supervisor.is_trial_open():
+            if not supervisor.is_trial_open():  # something has failed, so delete what has been received
                 shutil.rmtree(supervisor.WORK_DIRECTORY, ignore_errors=True)
     supervisor.resume()
 
