@@ -230,8 +230,9 @@ class _Contest:
         """Give the slots to the candidates that win their conflicts, and any that are left to retained peers."""
         winners, conflict_refusals = self._resolve_conflicts(reserved)
 
-        position = {name: number for number, name in enumerate(self._candidates)}
-        winners.sort(key=lambda peer: position[peer.name])
+        # The slots are given out in the order of `_candidates`, so put the winners back into that order.
+        rank_by_name = {name: rank for rank, name in enumerate(self._candidates)}
+        winners.sort(key=lambda peer: rank_by_name[peer.name])
         live_peers, over_limit = _split_at_limit(winners, max_peers, refused_by_helper)
 
         ordered_retained = _sort_by_precedence(self._retained, self._active_peers)
@@ -245,22 +246,23 @@ class _Contest:
     def _resolve_conflicts(self, reserved: Mapping[object, str]) -> tuple[list[Peer], list[Refusal]]:
         """Return the candidates that get their address, key and name, and refusals for the others. None of them gets
         an address that is `reserved` for a retained peer."""
-        # First find out who would get their key and name. Only they compete for addresses.
+        # Step 1: settle keys and names for now, to find the peers that may compete for addresses.
         by_precedence = _sort_by_precedence(self._candidate_peers, self._active_peers)
-        with_key_and_name, _ = _remove_duplicates(by_precedence, reserved={}, get_claims=_get_key_and_name)
+        contenders, _ = _remove_duplicates(by_precedence, reserved={}, get_claims=_get_key_and_name)
 
-        # Then find the winner of each address. The best claim is put into the dict last, so it overwrites the others.
-        worst_claim_first = sorted(with_key_and_name, key=self._rank_address_claim, reverse=True)
+        # Step 2: find the winner of each address. The best claim goes into the dict last, and overwrites the others.
+        worst_claim_first = sorted(contenders, key=self._rank_address_claim, reverse=True)
         winner_by_address = {peer.overlay_addr: peer for peer in worst_claim_first}
         winner_names = {peer.name for peer in winner_by_address.values()}
 
         def is_loser(peer: Peer) -> bool:
             return peer.name not in winner_names
 
-        # Finally hand out addresses, keys and names, to those winners first. The losers get another chance after them,
-        # because a peer that has lost its address leaves its key and name free for another peer.
+        # Step 3: hand out addresses, keys and names for good, first to the winners and then to all other candidates.
+        # The others still have a chance: if A has taken B's key in step 1, but lost its address in step 2, then that
+        # key is free for B again.
         winners_first = sorted(by_precedence, key=is_loser)  # each group stays in order of precedence
-        return _remove_duplicates(winners_first, reserved, get_unique_attributes)
+        return _remove_duplicates(winners_first, reserved, get_claims=get_unique_attributes)
 
     def _rank_address_claim(self, peer: Peer) -> tuple[object, ...]:
         """Return a sort key that is lower for the better claim to an address. Token-admitted nodes come last."""
@@ -314,7 +316,7 @@ class PeerSelector:
     ) -> dict[str, Peer | None]:
         """Return the wanted peer, or None, for the names of the members that have `changed` since the last call, and
         for every other name whose outcome may be different now."""
-        names, members = self._collect_affected(changed, policy, retained)
+        names, members = self._update_claims_and_find_affected(changed, policy, retained)
         selection = select_peers(
             members, policy, active_peers, retained, keys_with_recent_handshake, refused_by_helper, self._underlay
         )
@@ -331,11 +333,13 @@ class PeerSelector:
             wanted[peer.name] = peer
         return wanted
 
-    def _collect_affected(
+    def _update_claims_and_find_affected(
         self, changed: Set[str], policy: Policy, retained: Sequence[Peer]
     ) -> tuple[set[str], Sequence[Member]]:
-        """Update `_claims`. Return the names whose outcome may have changed, and the members to judge again."""
-        # Start with the changed members, the present and former retained peers, and whoever had a rival until now.
+        """Bring `_claims` up to date. Return the names whose outcome may have changed, and their members.
+
+        A node's *claims* are its name, key and address. Two nodes are *rivals* if they share a claim."""
+        # Always affected are the changed members, the present and former retained peers, and the rivals so far.
         retained_by_name = {peer.name: peer for peer in retained}
         names = {*changed, *retained_by_name, *self._retained_names, *self._claims.list_rivals()}
         self._retained_names = retained_by_name.keys()
@@ -345,7 +349,8 @@ class PeerSelector:
         self._record_claims(names, retained_by_name, policy.pinned)
         is_crowded = len(self._claims) > policy.pinned.max_peers
 
-        # A new policy may affect every member, and so may any change in a crowded mesh. Start afresh with all names.
+        # A new policy may affect every node, and so may any change in a crowded mesh. Add all names, and rebuild
+        # `_claims` from scratch.
         if policy != self._policy or was_crowded or is_crowded:
             members = self._rank_members()
             names.update(self._claims, self._refusals, (member.name for member in members))
@@ -355,7 +360,8 @@ class PeerSelector:
             self._update_underlay()
             return names, members
 
-        # Otherwise add only those that have a rival now, or claim an address that has joined or left the underlay.
+        # Otherwise add only the new rivals, and the nodes that claim an address that has joined or left the underlay
+        # (the addresses at which this node reaches the permanent nodes).
         names.update(self._claims.list_rivals())
         changed_addresses = self._update_underlay()
         names.update(self._claims.list_holders(changed_addresses))
@@ -435,13 +441,15 @@ class _Claims:
                 if address in pinned.overlay_net:
                     claims.add(str(address))
 
+        # Index the claims both ways. A claim that another node has already is shared from now on.
         self._by_name[name] = tuple(claims)
         for claim in claims:
             if claim in self._holders:
                 self._shared.add(claim)
             self._holders.setdefault(claim, []).append(name)
 
-        # A token vouches for the first characters of a node's name. Without a token, that prefix is empty.
+        # Only a mesh with owners has tokens. A token vouches for a prefix of the node's name, so a node has been
+        # admitted by a token if that prefix has any length.
         is_token_admitted = pinned.owners and any(get_token_prefix_length(peer) > 0 for peer in peers)
         if is_token_admitted:
             self.token_admitted_names.add(name)

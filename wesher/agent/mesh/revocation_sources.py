@@ -92,7 +92,7 @@ class RevocationSources:
 
     def __init__(self, saved: Iterable[RevocationSource] = ()) -> None:
         self._slots: dict[bytes, _Slot] = {}  # the latest answer comes last
-        self._queue: list[bytes] = []  # the next to visit comes first
+        self._visit_queue: list[bytes] = []  # the next to visit comes first
         for source in saved:
             self.record_answer(source)
 
@@ -105,15 +105,14 @@ class RevocationSources:
         return tuple(sources)
 
     def record_answer(self, source: RevocationSource) -> bool:
-        """Record an answered push/pull, and return whether to save the sources at once: if the member is new, or its
-        endpoints have changed. A new member that displaces the oldest one doesn't count, because in a large mesh nearly
-        every push/pull does that."""
+        """Record that a member has answered a push/pull. Return whether the caller should save the sources at once,
+        because the member is new or its endpoints have changed."""
         key, endpoint = source
-        slot = self._slots.pop(key, None)  # so that it moves to the end
+        slot = self._slots.pop(key, None)  # put back below, which keeps `_slots` in the order of the last answers
         if slot is None:
-            former_endpoints = []
+            former_endpoints = []  # a new member had none
             slot = _Slot(proven=endpoint, latest=endpoint)
-            self._queue.append(key)
+            self._visit_queue.append(key)
         else:
             former_endpoints = slot.endpoints
         self._slots[key] = slot
@@ -122,7 +121,7 @@ class RevocationSources:
         if len(self._slots) > MAX_SOURCES:
             oldest_key = next(iter(self._slots))
             self.remove([oldest_key])
-            return False
+            return False  # in a large mesh, nearly every push/pull displaces a member, which is too often to save
         return slot.endpoints != former_endpoints
 
     def record_knock(self, source: RevocationSource) -> None:
@@ -135,12 +134,12 @@ class RevocationSources:
 
     def remove(self, keys: Collection[bytes]) -> None:
         self._slots = {key: slot for key, slot in self._slots.items() if key not in keys}
-        self._queue = [key for key in self._queue if key not in keys]
+        self._visit_queue = [key for key in self._visit_queue if key not in keys]
 
     def take_next(self) -> list[Endpoint]:
         """Return the addresses of the members that are next in turn for a visit, and move those to the queue's end."""
-        due_keys = self._queue[:SOURCES_PER_VISIT]
-        self._queue = self._queue[SOURCES_PER_VISIT:] + due_keys
+        due_keys = self._visit_queue[:SOURCES_PER_VISIT]
+        self._visit_queue = self._visit_queue[SOURCES_PER_VISIT:] + due_keys
 
         endpoints = []
         for key in due_keys:

@@ -46,26 +46,29 @@ class UnansweredPeers:
     def __init__(self) -> None:
         self.public_keys: set[bytes] = set()
         self._waiting_since: dict[bytes, float] = {}
-        self._live_at: dict[bytes, float] = {}  # when each peer without a handshake was last seen live
+        self._last_live_at: dict[bytes, float] = {}  # when each peer without a handshake was last seen live
 
     def observe(self, statuses: Mapping[bytes, PeerStatus], is_live: Callable[[bytes], bool], now: float) -> None:
         """Update `public_keys`, the peers that don't answer, from WireGuard's `statuses` (keyed by public key).
 
         The wait for a peer starts when this node has sent to it without completing a handshake. It ends with a
         handshake, or once the peer hasn't been live for MAX_DEATH_S."""
-        live_at = {}
+        last_live_at = {}
         waiting_since = {}
         for key, status in statuses.items():
             if status.last_handshake:
                 continue
-            # Trying another path resets the tunnel, and `tx_bytes` with it, so a running wait also proves a send.
+
+            # `tx_bytes` returns to 0 when the tunnel tries another path, so a running wait also counts as a send.
             has_sent = status.tx_bytes or key in self._waiting_since
             if not has_sent:
                 continue
-            live_at[key] = now if is_live(key) else self._live_at.get(key, -inf)
-            if now < live_at[key] + MAX_DEATH_S:
+
+            # Start the wait or carry it over, provided that the peer is live or was so within MAX_DEATH_S.
+            last_live_at[key] = now if is_live(key) else self._last_live_at.get(key, -inf)
+            if now < last_live_at[key] + MAX_DEATH_S:
                 waiting_since[key] = self._waiting_since.get(key, now)
-        self._live_at = live_at
+        self._last_live_at = last_live_at
         self._waiting_since = waiting_since
 
         # An overdue peer is added only while it is live. Once added, it stays until its wait ends.

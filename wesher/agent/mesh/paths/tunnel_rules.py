@@ -118,16 +118,18 @@ class Tunnel:
 
     @property
     def has_better_path(self) -> bool:
-        """Whether there is a better path than the current one: the address at which the peer answers gossip, or, for a
-        relayed tunnel whose peer `prefers_tcp`, a direct TCP connection."""
+        """Whether the tunnel has a better path to move to. That is usually the address at which the peer answers
+        gossip. While UDP seems blocked (`prefers_tcp`), it is a direct TCP connection instead."""
         if self.reach.prefers_tcp:
-            return bool(self.path.relay_port)
+            return bool(self.path.relay_port)  # TCP is better only than a relay
 
         working = self.reach.working  # the address at which the peer answers gossip
         if working is None:
             return False
+
+        # An address that drops full-sized packets is avoided. Only a tunnel over TCP would still be better off there.
         if working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp:
-            return False  # that address drops full-sized packets
+            return False
 
         # A malicious member could name an address of its own as the peer's, forward gossip from there, and drop the
         # tunnel's packets. So a tunnel that works over plain UDP to a certified peer (`is_proven`) stays on its path,
@@ -137,10 +139,11 @@ class Tunnel:
         if is_proven_over_plain_udp and not is_local_address:
             return False
 
-        addresses = self.reach.addresses  # the best first
-        is_udp_to_known_address = self.path.is_direct and self.path.first_hop in addresses  # TCP goes via loopback
+        # Between two of the peer's UDP addresses, the earlier one in `addresses` is better.
+        addresses = self.reach.addresses
+        is_udp_to_known_address = self.path.is_direct and self.path.first_hop in addresses
         if not is_udp_to_known_address:
-            return True  # the working address beats every other kind of path
+            return True  # `working` beats a relay, TCP, and a punched, learned or outdated endpoint
         return addresses.index(working) < addresses.index(self.path.endpoint)
 
     @property
@@ -245,11 +248,12 @@ class Tunnel:
         """Update the verdict and the endpoint from WireGuard's `status`. Return whether the peer must be sent a test
         packet. `removed_relays` are the overlay addresses of former peers, which lead nowhere as an endpoint."""
         self.narrow.expire(now)
-        if self.endpoint != status.endpoint:
-            self.has_moved_in_test = self.silence.is_testing
-            self.narrow.leaves_at = inf  # any plan to leave a narrow path was about the former endpoint
+        if self.endpoint != status.endpoint:  # the peer has moved the tunnel
+            self.has_moved_in_test = self.silence.is_testing  # whether a test packet was unanswered at that moment
+            self.narrow.leaves_at = inf  # cancel the move off the former endpoint, if that dropped full-sized packets
 
         needs_test = self.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now)
+        # Does WireGuard have nowhere to send? Testing `removed_relays` for emptiness only saves hashing the address.
         if status.endpoint is None or (removed_relays and status.endpoint in removed_relays):
             self.silence.on_no_endpoint(now)
         if self.silence.verdict is Verdict.WORKS:
@@ -289,26 +293,27 @@ def is_settled(tunnel: Tunnel, around: Surroundings) -> bool:
 
 
 def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: float, now: float) -> None:
-    """Apply all the rules to a tunnel. First follow the peer, if it has moved the tunnel to another path. Then switch
-    paths or reset the session if the tunnel is silent, has failed a test, has a better path, or has lost its path.
+    """Apply all the rules to a tunnel. A stale tunnel and one on a punched path are special cases. Any other first
+    follows the peer, if the peer has moved it, and then gets another path or session if one is due.
 
     `reach` is what gossip knows now, and `delay_s` how long this end waits for the peer to act first, so that their
     handshakes don't cross."""
-    # Gossip has news if the peer has become live, or if the address at which it answers (`working`) is different now.
+    # Compare `reach` with the former one. Gossip has news if the peer has become live, or if the address at which the
+    # live peer answers (`working`) has changed or is gone.
     is_peer_back = reach.is_live and not tunnel.reach.is_live
     has_news = is_peer_back or (reach.is_live and reach.working != tunnel.reach.working)
     tunnel.reach = reach
     if has_news:
         _restart_retries(tunnel, delay_s, now)
 
-    # After a suspend or a change of network, open the tunnel anew as soon as there is a path for it.
+    # A tunnel is stale after a suspend or a change of network. Open it anew as soon as there is a path for it.
     if tunnel.is_stale and list_paths(reach, around.relays):
         _start_over(tunnel, around)
         tunnel.is_stale = False
         tunnel.hurry()
         return
 
-    _adopt_foreign_path(tunnel, around)
+    _adopt_foreign_path(tunnel, around)  # one that an earlier agent or the peer has set up
 
     # A path that was punched through the NATs has rules of its own, until WireGuard sends to a relay again. Only a
     # punched path has a `nat_port`, and only a relay is reached at an overlay address.
@@ -317,9 +322,11 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
         _keep_or_leave_punched_path(tunnel, around.relays, now, is_hidden=around.is_hidden)
         return
 
-    watched_path = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
+    # `_follow_peer` may change `tunnel.path`, but the verdict (working or silent) is still about the former path.
+    watched_path = tunnel.path
     _follow_peer(tunnel, around, delay_s, now, has_news=has_news)
 
+    # A tunnel that has been failing starts over if gossip has good news about the peer.
     is_back_or_at_new_address = is_peer_back or (has_news and reach.working is not None)
     if tunnel.is_in_doubt and is_back_or_at_new_address:
         _start_over(tunnel, around)
@@ -447,8 +454,8 @@ def _has_peer_punched(tunnel: Tunnel, around: Surroundings) -> bool:
 
 
 def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
-    """Keep a path that was punched through the NATs, unless there is a better one, `Paths.end_punch` has given it
-    up, or this node has no more use for it."""
+    """Keep a path that was punched through the NATs, or leave it for one of three reasons: there is a better path,
+    `Paths.end_punch` has given the punched path up, or this node no longer needs it."""
     is_given_up = tunnel.is_punch_over
     tunnel.is_punch_over = False
 
@@ -458,10 +465,11 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
     if tunnel.silence.verdict is not Verdict.WORKS:
         tunnel.silence.stop()
 
-    former_relay_path = relays.find_path(tunnel.session_relay)  # can take the tunnel back without a new session
+    # The relay that has carried the current session, if it is still there, can take the tunnel back without a reset.
+    former_relay_path = relays.find_path(tunnel.session_relay)
 
-    # A hidden node needs the punched path if gossip offers no direct one. It also keeps a punched path that works to a
-    # certified peer (`is_proven`), because the direct path in gossip may be forged. A public node never needs one.
+    # Only a hidden node needs a punched path, in two cases. Either gossip offers no direct path (`needs_traversal`), or
+    # the punched path works to a certified peer (`is_proven`), whereas the direct path in gossip may be forged.
     is_needed = is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)
 
     if tunnel.has_better_path:
@@ -473,8 +481,8 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
         path = choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True)
         tunnel.move(path, is_reset=True)
     elif is_given_up and tunnel.session_relay is not None:
-        # There is no relay left to move to. The session still dates from the relay, which means that the punched
-        # endpoint has never answered. Drop that endpoint, because it may be a stranger's.
+        # There is no relay left to move to. The session is still the one that went through a relay, so the punched
+        # endpoint has never answered, and may be a stranger's. Drop it, and wait to learn an endpoint from the peer.
         tunnel.path = LEARNED_PATH
         tunnel.endpoint = None
         tunnel.is_reset = True
@@ -482,25 +490,26 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
 
 
 def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: float, *, has_news: bool) -> None:
-    """Record the path that WireGuard really uses, and when to leave it if it can't be kept."""
+    """Record the path that WireGuard really uses, and when to leave that path if it is unusable. If the peer has moved
+    the tunnel from a direct path to a relay, also postpone the next try of the direct path."""
     was_direct = tunnel.path.is_direct
-    tunnel.is_punch_over = False
+    tunnel.is_punch_over = False  # the tunnel is on no punched path, so there is none to leave
     tunnel.path, is_usable = _find_actual_path(tunnel, around)
 
     if is_usable:
         tunnel.leaves_at = inf
     else:
-        # Both ends hear at the same moment that a relay is gone, so one of them lets the other act first.
+        # An unusable path to an overlay address means that the relay is gone. Both ends hear of that at the same
+        # moment, so one of them waits for `delay_s` to let the other act first.
         is_relay_gone = tunnel.endpoint in around.overlay
         leaves_at = now + delay_s if is_relay_gone else now
         tunnel.leaves_at = min(tunnel.leaves_at, leaves_at)
 
-    # A peer that restarts loses a hidden node's endpoint. The hidden node sends a test packet, gets no answer, and sees
-    # the peer move to a relay before the test is over. The direct path may be fine, but no handshake has tried it yet.
+    # A peer that moves to a relay has usually found the direct path dead, so this node waits before trying that path.
+    # There are two exceptions. One is that gossip has news about the peer. The other is that this node is hidden, and
+    # the peer has moved while this node's test packet was unanswered. The peer may then only have restarted and lost
+    # this node's endpoint, and no handshake has tried the direct path since.
     is_direct_path_untried = around.is_hidden and tunnel.has_moved_in_test
-
-    # In other cases, a peer that moves to a relay has usually found the direct path dead. Postpone the next try of that
-    # path, unless gossip has news about the peer.
     has_moved_to_relay = was_direct and tunnel.path.relay_port
     if has_moved_to_relay and not has_news and not is_direct_path_untried:
         tunnel.postpone_retry(now)
@@ -509,36 +518,38 @@ def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: floa
 def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]:
     """Return the path that WireGuard really uses, and whether the tunnel may stay on it. That path differs from
     `tunnel.path`, the one on record, if the peer has moved the tunnel."""
-    endpoint = tunnel.endpoint
-    path = tunnel.path
+    endpoint = tunnel.endpoint  # where WireGuard sends
+    recorded_path = tunnel.path
     reach = tunnel.reach
 
-    # A relay is reached at its overlay address. The relay on record may be gone, and then isn't in `overlay` any more.
-    sends_to_relay = endpoint in around.overlay or (path.relay_port and endpoint == path.endpoint)
+    # Case 1: WireGuard sends to a relay. That is either a peer's overlay address, or the relay on record, which may
+    # have ceased to be a peer.
+    sends_to_relay = endpoint in around.overlay or (recorded_path.relay_port and endpoint == recorded_path.endpoint)
     if sends_to_relay:
         relayed_path = around.relays.find_path(endpoint)
-        if relayed_path is None:
+        if relayed_path is None:  # that relay can't carry the tunnel
             return LEARNED_PATH, False
         return relayed_path, True
 
-    # The tunnel is still on its carrier, the TCP connection that WireGuard reaches on loopback.
-    if path.is_tcp and endpoint in (LOOPBACK, None):
-        is_usable = tunnel.is_proven or path.endpoint in reach.tcp_addresses
-        return path, is_usable
+    # Case 2: the tunnel is still on its carrier, the TCP connection that WireGuard reaches on loopback. It may stay if
+    # it works to a certified peer (`is_proven`), or if gossip still lists the address.
+    if recorded_path.is_tcp and endpoint in (LOOPBACK, None):
+        is_usable = tunnel.is_proven or recorded_path.endpoint in reach.tcp_addresses
+        return recorded_path, is_usable
 
-    # WireGuard sends straight to the peer, if anywhere. Unless this node has chosen a direct UDP path, WireGuard has
-    # learned that endpoint from the peer.
-    is_endpoint_learned = path.is_tcp or not path.is_direct
+    # Case 3: WireGuard sends straight to the peer (if anywhere), although no direct UDP path is on record. So WireGuard
+    # has learned its endpoint from the peer's packets.
+    is_endpoint_learned = recorded_path.is_tcp or not recorded_path.is_direct
     if is_endpoint_learned:
         # Keep the endpoint if the peer is hidden and so advertises no address to try instead, or if the tunnel works.
         is_usable = reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
         if endpoint is not None and endpoint in (reach.working, reach.advertised):
-            return Path(endpoint), is_usable
+            return Path(endpoint), is_usable  # gossip knows this address too, so it counts as a direct path
         return LEARNED_PATH, is_usable
 
-    # The tunnel is on the direct path that this node has chosen.
-    is_usable = tunnel.is_proven or path.endpoint in reach.addresses
-    return path, is_usable
+    # Case 4: the tunnel is on the direct UDP path on record.
+    is_usable = tunnel.is_proven or recorded_path.endpoint in reach.addresses
+    return recorded_path, is_usable
 
 
 def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
@@ -553,9 +564,12 @@ def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
 
 
 def _try_next_path(tunnel: Tunnel, silent_path: Path, relays: Relays, now: float) -> None:
-    """Move a tunnel off the `silent_path`. When all paths have failed, wait on the first one before starting over."""
+    """Move a tunnel from `silent_path` to the next untried path. If all have failed, wait on the first one.
+
+    `silent_path` is the same as `tunnel.path`, unless the peer has just moved the tunnel."""
+    # If a direct path is the first to fail, don't return to it soon.
     is_first_failure = not tunnel.tried_paths
-    if tunnel.path.is_direct and is_first_failure:  # don't return to the direct path soon
+    if tunnel.path.is_direct and is_first_failure:
         tunnel.postpone_retry(now)
     tunnel.tried_paths.add(silent_path)
 
@@ -563,7 +577,8 @@ def _try_next_path(tunnel: Tunnel, silent_path: Path, relays: Relays, now: float
     untried_paths = [path for path in paths if path not in tunnel.tried_paths]
     if untried_paths:
         tunnel.move(untried_paths[0], is_reset=True)
-        # Mark the new path as tried right away. A handshake from the peer may pull WireGuard off it before it fails.
+        # Mark the new path as tried now, and not only when it falls silent. A handshake from the peer may move
+        # WireGuard to another path before then, and the new path would never be marked.
         tunnel.tried_paths.add(tunnel.path)
         return
 

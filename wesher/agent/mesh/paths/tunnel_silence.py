@@ -204,10 +204,12 @@ class Silence:
         if rx_delta and not last_handshake:
             self._confirmation_due_at = now + self._get_confirmation_wait()
 
-        has_received = rx_bytes and rx_delta  # a total that has changed to 0 has only been reset
-
-        # What has arrived is a reply, unless it is just the peer's own initiations, which are recognised by their size.
+        # Has the peer replied? A total that has dropped to 0 only shows a reset. The peer's own initiations are no
+        # reply either. They are recognised by their size, and by the lack of a new handshake.
+        has_received = rx_bytes and rx_delta
         has_reply = has_received and (has_new_handshake or rx_delta not in _INITIATIONS_BYTES)
+
+        # `_deadline` is the time by which a reply is due, or `inf` if none is expected.
         if has_reply:
             self.verdict = Verdict.WORKS
             self._deadline = inf
@@ -216,10 +218,10 @@ class Silence:
             self.verdict = self._verdict_at_deadline
             self._deadline = inf
         elif tx_delta > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
-            # Data has been sent and no deadline is running yet, so start one. The peer owes at least a keepalive.
+            # More than a keepalive has been sent, so the peer owes a reply. Start a deadline, as none is running.
             self._expect(now + KEEPALIVE_PATIENCE_S, Verdict.SILENT)
 
-        # A test is only started if `doubt` has asked for one, and the last test was long enough ago.
+        # Send no test packet if `doubt` hasn't asked for one, or if the last test is too recent.
         if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
             return False
         return self._start_test(now)

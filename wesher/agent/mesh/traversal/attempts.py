@@ -107,7 +107,8 @@ class Schedule:
         return replace(offer, failures=self._failures, wait_s=wait_s)
 
     def plan(self, own_offer: Offer, peer_offer: Offer, now: float) -> Attempt | RelayReason | None:
-        """Return the next attempt, or why there can be none, or None if it isn't due before `retry_at`."""
+        """Return the next attempt, or the reason why the tunnel must stay relayed. If the attempt isn't due yet, set
+        `retry_at` and return None."""
         if peer_offer.is_over_tcp:
             return RelayReason.PEER_OVER_TCP
         if own_offer.declines:
@@ -120,13 +121,16 @@ class Schedule:
 
         # Each offer says how many attempts have failed, and how long to wait before the next. Both ends go by the offer
         # with fewer failures, or in a tie, with the shorter wait.
-        failures, wait_s = min((own_offer.failures, own_offer.wait_s), (peer_offer.failures, peer_offer.wait_s))
+        own_record = (own_offer.failures, own_offer.wait_s)
+        peer_record = (peer_offer.failures, peer_offer.wait_s)
+        failures, wait_s = min(own_record, peer_record)
         if wait_s:
             self._failures = failures
             self.retry_at = now + min(wait_s, PUNCH_REST_S)
             return None
 
-        # Each failure moves on to the next option, and the series starts over after the last.
+        # The options are tried in turn, so the number of failures is also the index of the next one. After the last
+        # option, the count starts over.
         self._failures = failures % len(options)
         option = options[self._failures]
 
@@ -135,7 +139,7 @@ class Schedule:
         if is_last_option:
             self._delay_after_failure_s = PUNCH_REST_S
         elif option.endpoint.ip.version == 6:
-            self._delay_after_failure_s = MIN_INTERVAL_S
+            self._delay_after_failure_s = MIN_INTERVAL_S  # over IPv6, no NAT has to forget the attempt first
         else:
             self._delay_after_failure_s = RETRY_DELAY_S
         return _time_attempt(option, own_offer, peer_offer)
@@ -181,24 +185,29 @@ class Schedule:
 
 
 def _time_attempt(option: _Option, own_offer: Offer, peer_offer: Offer) -> Attempt:
-    """Return this end's part in an attempt. The relay signals both ends, and pauses the packets between them. This end
-    starts to send `delay_s` after the signal, and stops when the pause is over, `pause_s` after the signal."""
-    # One end may get a head start. It includes `setup_ms`, the time that an end's helper needs to set an endpoint.
-    # That time is doubled, here and below, because it varies most on a busy host.
+    """Return this end's part in an attempt, whose times count from the relay's signal to both ends:
+
+        0          the relay pauses the packets between the two ends
+        delay_s    this end starts to send probes
+        pause_s    the pause is over, and this end stops
+
+    An offer's `setup_ms` is the time that its end's helper needs to set an endpoint. It counts twice, because it varies
+    most on a busy host."""
+    # The head start of the end that sends first, if the option names one.
     head_start_s = 0.0
     if option.head_start_offer is not None:
         head_start_s = HEAD_START_S + 2 * option.head_start_offer.setup_ms / 1000
 
-    # The length of the pause, which is the same at both ends. It begins with DRAIN_S, in which the last relayed packets
-    # arrive, and leaves time for both round trips to the relay and for the slower helper.
+    # The pause is the same at both ends. It covers the arrival of the last relayed packets (DRAIN_S), the head start,
+    # the probing, and an overhead for both round trips to the relay and for the slower helper.
     slower_setup_ms = max(own_offer.setup_ms, peer_offer.setup_ms)
     overhead_s = (own_offer.round_trip_ms + peer_offer.round_trip_ms + 2 * slower_setup_ms) / 1000
     pause_s = min(DRAIN_S + head_start_s + PROBING_S + overhead_s, MAX_PAUSE_S)
 
-    # This end's delay. If it is nearer to the relay, it gets the signal sooner, by half the difference of the round
-    # trips. It waits until the peer has the signal too, and then for any head start of the peer's.
+    # The end that is nearer to the relay gets the signal sooner, by half the difference of the round trips. If that is
+    # this end, wait until the peer has the signal too.
     wait_for_peer_s = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2 / 1000
-    if option.head_start_offer is peer_offer:
+    if option.head_start_offer is peer_offer:  # the peer sends first
         wait_for_peer_s += head_start_s
     delay_s = min(DRAIN_S + wait_for_peer_s, pause_s - PROBING_S)  # always leave time to probe
     return Attempt(option.endpoint, delay_s=delay_s, pause_s=pause_s)

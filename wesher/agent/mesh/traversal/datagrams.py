@@ -143,8 +143,9 @@ def encode_traversal(message: TraversalMessage) -> bytes:
 
 
 def decode_traversal(data: bytes) -> TraversalMessage:
-    """Decode a datagram that starts with MAGIC. Raises WireError if it is truncated, of an unknown kind, or a Located
-    without an endpoint."""
+    """Decode a datagram that starts with MAGIC. This module's docstring lists the kinds by number.
+
+    Raises WireError if the datagram is truncated, of an unknown kind, or a Located without an endpoint."""
     kind = int.from_bytes(data[1:2])
     body = data[_HEADER_BYTES:]
 
@@ -156,6 +157,7 @@ def decode_traversal(data: bytes) -> TraversalMessage:
                 endpoint = _decode_endpoint(body)
                 if endpoint is not None:
                     return Located(endpoint)
+                # Without an endpoint, it is refused at the end, like an unknown kind.
             case 3:
                 return _decode_offer(body)
             case 4:
