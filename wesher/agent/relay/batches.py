@@ -76,7 +76,7 @@ def send_batch(
         try:
             udp.sendmsg([packet], ancillary, *sendmsg_args)
         except OSError:
-            if sent_count:
+            if sent_count:  # some packets have gone out, so report those instead of the error
                 return sent_count
             raise
     return len(batch)

@@ -45,14 +45,16 @@ class RelayIndexFile:
 
         now = monotonic()
         today = seconds_since_2020()
-        whole_records_bytes = len(content) - len(content) % _RECORD.size
+        whole_records_bytes = len(content) - len(content) % _RECORD.size  # without a truncated last record
         indexes = []
         for value, public_key, expiry in _RECORD.iter_unpack(content[:whole_records_bytes]):
             # The wall clock may have been set back, so no index gets more than a full lifetime.
             seconds_left = min(expiry - today, INDEX_LIFETIME_S)
             indexes.append(Index(value, public_key, expires_at=now + seconds_left))
 
-        self._slots = deque(sorted((index.expires_at, position) for position, index in enumerate(indexes)))
+        # A record's position in the file is also its position in `indexes`.
+        slots = ((index.expires_at, position) for position, index in enumerate(indexes))
+        self._slots = deque(sorted(slots))  # the earliest expiry first
         return [indexes[position] for expires_at, position in self._slots if expires_at > now]
 
     def add(self, index: Index) -> None:

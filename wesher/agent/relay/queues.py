@@ -72,7 +72,7 @@ class RelayQueues:
         self._by_flow: dict[Hashable, _Queue] = {}
         self._by_lane: dict[Lane, _Queue] = {}
         self._busy: deque[_Queue] = deque()  # those with packets, in the order of their turns
-        self._turn_packets = 0  # how many the first of those has had in its turn
+        self._sent_in_turn = 0  # how many the first of those has had in its turn
         self.packets = 0
         self.bytes = 0
 
@@ -117,9 +117,10 @@ class RelayQueues:
         first packet is lost and `on_error` is called."""
         busy = self._busy
         while busy and limit:  # every forwarded packet passes through this loop, so its steps are kept inline
+            # It is the first queue's turn, which an earlier call may have begun. The more queues, the shorter a turn.
             queue = busy[0]
             turn_length = min(_MAX_TURN_PACKETS, _ROUND_PACKETS // len(busy))
-            left_in_turn = max(1, turn_length - self._turn_packets)
+            left_in_turn = max(1, turn_length - self._sent_in_turn)
             offered = islice(queue.packets, min(limit, left_in_turn))
 
             try:
@@ -128,7 +129,7 @@ class RelayQueues:
                 raise
             except OSError:
                 on_error()
-                count = 1
+                count = 1  # drop the first packet
                 queue.remove(count)
             else:
                 self.packets += count
@@ -136,12 +137,12 @@ class RelayQueues:
             limit -= count
 
             if not queue.packets:  # it is no longer busy
-                self._turn_packets = 0
+                self._sent_in_turn = 0
                 busy.popleft()
             elif count < left_in_turn:  # its turn goes on
-                self._turn_packets += count
+                self._sent_in_turn += count
             else:  # its turn is over, so it goes to the back
-                self._turn_packets = 0
+                self._sent_in_turn = 0
                 busy.rotate(-1)
 
     def _append(self, queue: _Queue, data: bytes) -> None:
