@@ -149,7 +149,7 @@ class Door:
             envelope = Envelope.from_bytes(plain)
             chain = envelope.chain
             if not authority.is_verified(chain) and not may_check():
-                return None
+                return None  # the certificate is unknown, and no signature check can be spared for it
             sender_key = authority.authenticate(chain)
             if sender_key is None:
                 return None

@@ -87,28 +87,30 @@ class Identity:
     ) -> bool:
         """Return whether a ping is meant for a former address of this node, where it must no longer answer.
 
-        The ping came from `source_ip`, and arrived at this host's address `arrival_ip` (None if unknown). A *detour* is
-        a ping that was deliberately sent to an address that this node doesn't advertise (address_book.py). It may be
-        answered at any of the host's current addresses."""
+        The ping came from `source_ip`, and arrived at this host's address `arrival_ip` (None if unknown)."""
         if not ping.node:
             return False  # it names no receiver, so it is for whoever is there
-        is_detour = not ping.source_node  # senders mark a detour by leaving out the source fields
+
+        # A *detour* is a ping that was deliberately sent to an address that this node doesn't advertise
+        # (address_book.py). It may be answered at any current address. Its sender marks it by omitting `source_node`.
+        is_detour = not ping.source_node
         if is_detour and self._is_alternate_version(arrival_ip):
             return False  # it may be for `alternate_ip`, which NAT can translate to any address of that IP version
 
-        # `self.local_ip` is set only if this host advertises another address than its own: it is hidden, or in a cloud.
+        # The ordinary case: the arrival address alone decides.
         if arrival_ip is None or arrival_ip != self.local_ip:
             return self.is_former_ip(arrival_ip)
 
-        # The ping has arrived at `self.local_ip`, which this node doesn't advertise now, but may have before.
+        # The ping has arrived at `self.local_ip`. That is the host's own address, and is set only while this node
+        # advertises a different one, because it is hidden or a cloud server. It may have advertised `local_ip` before.
         if is_detour:
             return False
         if self.is_hidden:
             return True  # a ping for its advertised address would have arrived at the overlay address
 
-        # This is a cloud server. Pings to its advertised address are translated, and also arrive at `self.local_ip`, so
-        # only the source can tell them apart: a private source may have pinged `self.local_ip` directly. That counts as
-        # a former address only while members are checking that this node has left it (`is_moving`).
+        # This is a cloud server, whose NAT also delivers the pings for the advertised address to `local_ip`. Only a
+        # private source can have pinged `local_ip` itself. Ignore such a source just while members are checking that
+        # this node has left its former address (`is_moving`).
         is_from_inside = source_ip is not None and source_ip.is_private
         return self.is_moving and is_from_inside
 

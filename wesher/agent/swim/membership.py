@@ -147,8 +147,10 @@ class Membership:
             self._store_and_broadcast(make_forget_message(self._identity.name, incarnation, today), today)
 
     def advertise_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
-        """Leave at the old address, then announce the identity's new one with `meta` once the leave has spread.
-        `direct_recipients` get both messages now (address_change.py)."""
+        """Start to move this node to the identity's new address, with the metadata `meta` (address_change.py).
+
+        All members are told now that this node has left its old address, and `expire` announces the new address once
+        that leave has spread. The `direct_recipients` get both messages at once."""
         if len(self._members) == 1 and not self._address_change.is_in_progress:
             # Nobody knows the old address, so the new one can be announced at once.
             self.add_local_node(meta, self._next_incarnation(), now)
@@ -158,13 +160,13 @@ class Membership:
         if is_new_change:
             self._mark_self_left(self.me.incarnation, now)
         else:
-            # The change in progress has sent its address with the next incarnation. Use that incarnation up, so that
-            # this address gets a higher one.
+            # An earlier change is still in progress, and has sent its address with this node's incarnation plus one.
+            # Raise this node's incarnation to match, so that the newer address is sent with a higher one.
             self._members.put(replace(self.me, incarnation=self._next_incarnation()))
         self._members.put(replace(self.me, meta=meta))
 
-        # Members accept the new address once pings to the old one go unanswered. But the host may still hold the old
-        # address, so ignore those pings for MOVE_S (`Identity.is_for_former_address`).
+        # Members accept the new address once pings to the old one go unanswered. But this host may still receive those
+        # pings at its `local_ip`. Setting `is_moving` has it ignore them for MOVE_S (`Identity.is_for_former_address`).
         is_advertising_non_local_ip = self._identity.local_ip is not None  # behind a cloud's NAT, or hidden
         if is_advertising_non_local_ip:
             self._identity.is_moving = True
@@ -331,8 +333,8 @@ class Membership:
         known = self._members.get(message.node)
         is_self = message.node == self._identity.name
         ended_incarnation = self._get_ended_incarnation(message.node, now)
-        # Is the message about the known member itself, in a mesh with certificates? Its certificate ties the name to
-        # its key, so no other node can hold that name, and the address in the table needs no probe.
+        # `is_certified`: the mesh has certificates, and the message is about the known member itself. A certificate
+        # ties a name to a key, so no other node can hold that name, and the address in the table needs no probe.
         is_certified = (
             self._requires_certificates and known is not None and self._is_same_node(known.meta, message.meta)
         )
@@ -420,19 +422,18 @@ class Membership:
         known = self._members.get(message.node)
         ended_incarnation = self._get_ended_incarnation(message.node, now)
         if known is None and ended_incarnation >= message.incarnation:
-            # The member has been forgotten, and can return only with a higher incarnation. A member raises its
-            # incarnation to refute an accusation, so accuse it in two ways: by a datagram now, and in case UDP is
-            # blocked, in the next request to join it. Use `source`, as the advertised address may be unreachable.
+            # The member has been forgotten, and can return only with an incarnation above the one at which it died or
+            # left. A member raises its incarnation to refute an accusation, so accuse it on purpose.
             member = Member.from_alive(message, now)
-            to = self._outbox.address(member)._replace(endpoint=source)
+            to = self._outbox.address(member)._replace(endpoint=source)  # its advertised address may be unreachable
             self._outbox.send_exactly(to, Suspect(ended_incarnation, message.node, self._identity.name))
+            # In case UDP is blocked, also list it as dead in the next request to join it.
             self._outbox.add_to_next_join(source, replace(member, incarnation=ended_incarnation, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
-            # The member counts as dead or left, yet has answered at its address in the table. `message` may announce a
-            # new address. `_on_alive` would normally accept that only once the old address is silent, in case another
-            # node holds the name there. But the old address may never fall silent: a server that starts to advertise
-            # its public address still answers at its private one. The answer has shown that no other node is there, so
-            # pass `is_holder_gone` to skip the wait.
+            # The member counts as dead or left, yet has answered at its address in the table. So no other node holds
+            # its name there, and a new address in `message` can be accepted at once (`is_holder_gone`).
+            # Without that flag, `_on_alive` would wait for the old address to fall silent, which may never happen: a
+            # server that starts to advertise its public address still answers at its private one.
             self._on_alive(message, now, is_holder_gone=True)
 
     def recall_requester(self, request: PushPull, now: float) -> Member | None:
@@ -618,20 +619,22 @@ class Membership:
 
     def _reply_dead(self, message: Alive, reply: Dead, source: Endpoint | None, now: float) -> None:
         """Answer the outdated announcement `message` with `reply`, so that its member can refute its death. Replies are
-        rate-limited and shorter than the announcement, so they cannot amplify an attack."""
+        rate-limited and shorter than the announcement, so they cannot amplify an attack.
+
+        The reply to a forgotten member may be lost, because this node has no tunnel to it. So such a member may also be
+        sent a suspicion, by way of a third member."""
         if not self._take_dead_reply(message.node, now):
             return
         self._outbox.send_only(Member.from_alive(message, now), reply)
 
-        # Could the member still be running? Yes, if it has announced the very incarnation that counts as dead here. In
-        # a mesh with certificates, assume so in any case: a forged message may have raised the incarnation on record.
+        # The member may still be running if it has announced the very incarnation that counts as dead here. In a mesh
+        # with certificates, it may be running with a lower one too, if a forged message has raised the one on record.
         may_be_running = message.incarnation == reply.incarnation or self._requires_certificates
         is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
         is_forgotten = self._members.get(message.node) is None
 
-        # This node has no tunnel to a forgotten member, so the reply may be lost, especially if the member is hidden.
-        # So also send a suspicion of it to a third member, the messenger, to be gossiped. Those that still regard the
-        # forgotten member as alive will then deliver the suspicion to it.
+        # A hidden member is the most likely to miss the reply. The messenger gossips the suspicion, and the members
+        # that still regard the forgotten one as alive deliver it.
         if is_forgotten and (may_be_running or is_hidden):
             messenger = self._choose_messenger(source)
             if messenger is not None:
