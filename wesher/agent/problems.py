@@ -228,7 +228,7 @@ class ProblemMonitor:
         if member.state is NodeState.ALIVE and len(self._conflicts) < MAX_CONFLICTS:
             self._conflicts.setdefault(claim, now)
 
-        duration_s = now - self._conflicts.get(claim, now)
+        duration_s = now - self._conflicts.get(claim, now)  # 0 if the claim wasn't recorded
         if duration_s >= MIN_CONFLICT_S and self._take_log_slot(("conflict", member.name)):
             log.warning(
                 "two nodes have the name %s, at %s and at %s; rename one of them",

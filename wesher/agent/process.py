@@ -256,7 +256,7 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     asyncio.get_running_loop().set_default_executor(worker)
 
     if sandbox.program is not None:  # there is a seccomp filter to install
-        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))  # no new processes or threads
         _limit_file_size()
     remarks.append(sandbox.restrict_calls())
     return [remark for remark in remarks if remark is not None]
