@@ -75,6 +75,9 @@ class _Sizes(NamedTuple):
         return nested(rt.RTA_METRICS, attribute(rt.RTAX_MTU, u32(self.mtu)), attribute(rt.RTAX_ADVMSS, u32(self.mss)))
 
 
+_LINK_SIZES: Final = _Sizes()  # of a route that just uses the link's MTU and MSS
+
+
 class Routes:
     """Changes our link, its routes and our routing rule. Methods raise OSError.
 
@@ -129,19 +132,21 @@ class Routes:
         """Add a peer's tunnel route, or adapt its MTU to the peer's path without ever leaving the address unrouted."""
         route = self._encode_tunnel(address)
         present_sizes = self._read_sizes(address)
-        wanted_sizes = _compute_relayed_sizes(self._pinned.mtu, address.version) if is_relayed else _Sizes()
+        wanted_sizes = _compute_relayed_sizes(self._pinned.mtu, address.version) if is_relayed else _LINK_SIZES
         if present_sizes == wanted_sizes:
             return
 
-        if present_sizes is None:
-            self._add(route + wanted_sizes.encode())
-        elif address.version == 4:  # IPv4 allows both routes at once, so add the new one before removing the old one
-            self._add(route + wanted_sizes.encode())
+        wanted_route = route + wanted_sizes.encode()
+        if present_sizes is None:  # no tunnel route is in effect yet
+            self._add(wanted_route)
+        elif address.version == 4:
+            # IPv4 lets the old and the new route exist together, so add the new one first.
+            self._add(wanted_route)
             self._delete(rt.DELETE_ROUTE, route + present_sizes.encode())
         else:
-            # IPv6 doesn't allow both. REPLACE changes the first route to the address, and that is ours, because IPv6
-            # never puts a later route in front of it.
-            self._routing.change(rt.NEW_ROUTE, route + wanted_sizes.encode(), REPLACE)
+            # IPv6 refuses the new route while the old one exists, so replace it. REPLACE overwrites whichever route to
+            # the address comes first. Ours is still first, because IPv6 never puts a newer route in front of it.
+            self._routing.change(rt.NEW_ROUTE, wanted_route, REPLACE)
 
     def remove_tunnel(self, to: Address | Network) -> None:
         for _ in range(2):  # there are two routes if `route_peer` was interrupted
@@ -201,27 +206,26 @@ class Routes:
         return faults
 
     def place_rule(self) -> bool:
-        """Put our routing rule in front of other programs' rules, and return whether it had to be added or moved.
+        """Give our routing rule the priority that `_choose_rule_priority` picks, and delete it at any other priority.
+        Return whether the rule had to be added or moved.
 
         Whenever another program adds a rule without a priority, the kernel puts it in front of ours. So ours may have
         to move more than once.
         """
-        # The kernel consults rules with lower priority numbers first, so find a number below all other programs'.
         own_rules = {}  # by priority
-        wanted_priority = RULE_PRIORITY
-        for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), bytes):  # all rules, as unparsed bytes
+        foreign_priorities = []
+        for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), parse=bytes):  # all rules, left unparsed
             rule = attributes(body, rt.ROUTE.size)
             priority = unpack_int(rule.get(rt.RTA_PRIORITY, b""))
             is_kernels_rule = priority == 0
-            is_wesher_rule = _FRA_SUPPRESS_IFGROUP in rule  # of any instance
+            is_wesher_rule = _FRA_SUPPRESS_IFGROUP in rule  # every instance of wesher marks its rule with this
+            is_foreign_rule = not (is_kernels_rule or is_wesher_rule)
             if is_own_rule(body, self._pinned.interface):
                 own_rules[priority] = body
-            elif not is_kernels_rule and not is_wesher_rule:
-                wanted_priority = min(wanted_priority, priority - 1)
+            elif is_foreign_rule:
+                foreign_priorities.append(priority)
 
-        # We stop at _MIN_RULE_NUMBER, even behind another rule, because a later wg-quick needs the smaller numbers.
-        wanted_priority = max(wanted_priority, _MIN_RULE_NUMBER)
-
+        wanted_priority = _choose_rule_priority(foreign_priorities)
         is_missing = wanted_priority not in own_rules
         if is_missing:
             new_rule = self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(wanted_priority))
@@ -257,24 +261,23 @@ class Routes:
     def _repair_routes_to(self, present: OwnRoutes, address: Address, *, needs_tunnel: bool) -> bool:
         """Restore the blocking route of `address`, and its tunnel route if it needs one. Return whether either had to
         be added."""
-        has_tunnel = address in present.routed
-        has_block = address in present.blocked
-        if address in present.shadowed:
-            # Another program's route comes first. Remove ours, because adding them again puts them in front of it.
+        is_shadowed = address in present.shadowed  # another program's route comes before ours
+        if is_shadowed:
+            # Remove both of our routes. The steps below add them again, which puts them in front.
             self.remove_tunnel(address)
             self.unblock(address)
-            has_tunnel = has_block = False
 
-        if not has_block:
-            # A new route normally goes first. If there is a tunnel route that must keep working, `is_tunnelled` puts
-            # the blocking route behind it instead.
-            keeps_tunnel = has_tunnel and needs_tunnel
+        lacks_block = is_shadowed or address not in present.blocked
+        has_tunnel = address in present.routed and not is_shadowed
+        if lacks_block:
+            # If a tunnel route must keep working, `is_tunnelled` puts the blocking route behind it.
+            keeps_tunnel = needs_tunnel and has_tunnel
             self.block(address, is_tunnelled=keeps_tunnel)
 
         lacks_tunnel = needs_tunnel and not has_tunnel
         if lacks_tunnel:
             self.add_tunnel(address)
-        return not has_block or lacks_tunnel
+        return lacks_block or lacks_tunnel
 
     def _repair_direct_routes(self, present: OwnRoutes) -> None:
         """Make the direct routes match the wider networks that the host is attached to now."""
@@ -355,6 +358,18 @@ class Routes:
 def is_own_rule(body: bytes, interface: str) -> bool:
     """Return whether `body` describes the routing rule of the instance with `interface`."""
     return attributes(body, rt.ROUTE.size).get(_FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
+
+
+def _choose_rule_priority(foreign_priorities: Iterable[int]) -> int:
+    """Return the priority number for our routing rule, given those of other programs' rules.
+
+    The kernel consults lower numbers first, so we go from RULE_PRIORITY down to just below the other rules. But we stop
+    at _MIN_RULE_NUMBER, even if another rule then comes first, because a later wg-quick needs the smaller numbers.
+    """
+    priority = RULE_PRIORITY
+    for foreign_priority in foreign_priorities:
+        priority = min(priority, foreign_priority - 1)
+    return max(priority, _MIN_RULE_NUMBER)
 
 
 def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
