@@ -182,20 +182,14 @@ class Mesh:
         if self.address is None:
             raise Violation("peer before address")
 
-        # The agent sets a new peer twice: first for its tunnel, and later for its name in the hosts file. The second
-        # time, we replace our entry for the peer and give it its name, but don't touch the tunnel.
+        # The agent sets a new peer twice: first to get its tunnel, and later only to get its name into the hosts file.
         if self._asks_only_for_deferred_name(peer):
-            self._forget(peer.public_key)
-            self.peers.add(peer)
-            self.names.claim(peer)
+            self._grant_deferred_name(peer)
             return PeerVerdict.ACCEPTED
 
-        allowed_ips = rules.list_allowed_ips(self.pinned, peer)
+        allowed_ips = rules.list_allowed_ips(self.pinned, peer)  # raises Violation for subnets that it may not have
         rivals = self.peers.find_rivals(peer)
-        verdict = self._judge(peer, around)
-        if verdict is PeerVerdict.ACCEPTED:
-            verdict = self._judge_room(peer, rivals)
-
+        verdict = self._judge_with_room(peer, around, rivals)
         if verdict is PeerVerdict.ACCEPTED:
             self._drop_and_notify(rivals)
             self._prepare_address(peer)
@@ -223,9 +217,7 @@ class Mesh:
     def revoke(self, key: bytes, signature: bytes) -> None:
         """Refuse a node's or a token's `key` from now on, even after a restart, and drop the peers that depend on it.
 
-        Raises OSError (EBADMSG) unless an owner has signed the revocation. It also raises OSError if removing a tunnel
-        or saving the key fails, but neither failure prevents the other step. `check` retries the removal, and the next
-        call of this method retries the saving.
+        Raises OSError (EBADMSG) unless an owner has signed the revocation, and OSError if a later step fails.
         """
         if not is_signed(self.pinned.owners, self.pinned.overlay_net, revocation_statement(key), signature):
             raise OSError(errno.EBADMSG, "no owner has signed this revocation")
@@ -233,18 +225,16 @@ class Mesh:
         try:
             if key not in self.revoked.keys:
                 self.revoked.add(key, signature)
-
-                # We have no certificates for the `unconfirmed` peers, so any of them may depend on this key. Moving
-                # their deadline to now makes `_drop_refused` drop them all, along with the revoked peers.
-                self.confirm_by = self.clock()
-                self._drop_refused()
-                with suppress(OSError):  # `check` tries again
+                self._drop_revoked()  # if this fails, `check` tries again
+                with suppress(OSError):  # `check` retries this too
                     self.write_names()
         finally:
+            # Save the key even if dropping a peer has failed. If saving fails, the next call of `revoke` tries again.
             self.revoked.save()
 
     def take_down(self) -> None:
-        """Remove the peers, the private key and the link. If all of that succeeds, remove the access rules too.
+        """Save the blocked addresses and the names, and remove the peers, the private key and the link. If all of that
+        succeeds, remove the access rules too.
 
         The addresses stay blocked, and the names stay in the hosts file.
         """
@@ -335,6 +325,12 @@ class Mesh:
         asks_only_for_name = peer.keeps_endpoint and not peer.is_reset and not peer.is_name_deferred
         return asks_only_for_name and accepted is not None and accepted == replace(peer, is_name_deferred=True)
 
+    def _grant_deferred_name(self, peer: Peer) -> None:
+        """Put `peer` in place of its earlier version in `peers`, and let it claim its name. Its tunnel is untouched."""
+        self._forget(peer.public_key)
+        self.peers.add(peer)
+        self.names.claim(peer)
+
     def _describe(self, topic: Topic) -> bytes:
         """Return the whole content of `topic`, as `Topic` documents it."""
         match topic:
@@ -375,6 +371,13 @@ class Mesh:
         if peer.relay_port or endpoint == LEARNED or rules.is_carried(peer):
             return PeerVerdict.ACCEPTED
         return self.host.judge_route(endpoint)
+
+    def _judge_with_room(self, peer: Peer, around: Surroundings, rivals: set[bytes]) -> PeerVerdict:
+        """Return ACCEPTED if the rules allow `peer` and there is room for it, or else the first reason to refuse it."""
+        verdict = self._judge(peer, around)
+        if verdict is not PeerVerdict.ACCEPTED:
+            return verdict
+        return self._judge_room(peer, rivals)
 
     def _judge_room(self, peer: Peer, rivals: set[bytes]) -> PeerVerdict:
         """Return ACCEPTED if there is room for `peer` once its `rivals` are gone, or else the reason why not."""
@@ -503,6 +506,13 @@ class Mesh:
             partial(self._judge_again, is_relayed=True),
         )
 
+    def _drop_revoked(self) -> None:
+        """Drop every peer that may depend on a newly revoked key, along with any other that the rules now refuse."""
+        # We have no certificates for the `unconfirmed` peers, so any of them may depend on the key. Moving their
+        # deadline to now makes `_drop_refused` drop them all.
+        self.confirm_by = self.clock()
+        self._drop_refused()
+
     def _drop_overdue(self) -> None:
         if self.clock() >= self.confirm_by:
             self._drop_and_notify(self.unconfirmed)
@@ -545,26 +555,26 @@ class Mesh:
     def _update_names(self) -> Collection[Address]:
         """Release the names that may no longer stay, and let each nameless peer claim its name. This writes no file.
 
-        Return the addresses whose peer is gone, but to which a name may still point.
+        Return the addresses without a peer to which it is still safe for a name to point.
         """
         around = self.host.surroundings()
         named_addresses = set(self.names.entries)
-        idle_addresses = named_addresses.difference(self.peers.by_address, self.unconfirmed.values())  # without a peer
+        peerless_addresses = named_addresses.difference(self.peers.by_address, self.unconfirmed.values())
 
-        # First, release the names whose address is unsafe to point to.
-        idle_s = {}  # how long each of the other addresses has been without a tunnel
-        for address in idle_addresses:
+        # A name may outlive its peer, but only while its address is safe to point to.
+        idle_s_by_safe_address = {}  # the seconds since each last had a tunnel
+        for address in peerless_addresses:
             if self._may_hold_name(address, around):
                 last_tunnel_at = self.blocked[address]
-                idle_s[address] = self.clock() - last_tunnel_at
+                idle_s_by_safe_address[address] = self.clock() - last_tunnel_at
             else:
                 self.names.release(address)
 
-        # Then apply the rules for the names themselves, such as revocations and the limits on idle time and number.
-        self.names.expire(idle_s, self.revoked.keys)
+        # Release the revoked names too, and those that exceed the limits on idle time and number.
+        self.names.expire(idle_s_by_safe_address, self.revoked.keys)
 
         self._name_nameless_peers()
-        return idle_s.keys()  # some may just have lost their name, but `Names.write` ignores those
+        return idle_s_by_safe_address.keys()
 
     def _name_nameless_peers(self) -> None:
         """Let each accepted peer whose address has no name claim its name, if that is free."""
@@ -608,19 +618,20 @@ class Mesh:
             return
 
         around = self.host.surroundings()
-        to_unblock = self._list_needless_blocks(around)
+        needless_blocks = self._list_needless_blocks(around)
 
-        former_report = self.names.report
+        former_report = self.names.report  # tells the agent which names got no line or have no peer
         try:
-            self.write_names()  # this also releases the names that point to the addresses in `to_unblock`
+            self.write_names()  # this also removes the names that point to `needless_blocks`
         except OSError:  # the agent sees this error at its next WRITE_HOSTS
-            # The hosts file may still have those names, so their addresses stay blocked. The exception is an address
-            # inside a network that the administrator has configured. A block there cuts this host off from a part of
-            # that network, which is worse than a stale name.
-            to_unblock = [address for address in to_unblock if rules.covers(around.networks, address)]
-        if self.names.report != former_report:  # the report tells the agent which names got no line or have no peer
-            self.has_news = True
+            # Stale names may still point to `needless_blocks`. So unblock only the addresses in networks that the
+            # administrator has configured. A block there cuts off part of a network, which is worse than a stale name.
+            to_unblock = [address for address in needless_blocks if rules.covers(around.networks, address)]
+        else:
+            to_unblock = needless_blocks
 
+        if self.names.report != former_report:
+            self.has_news = True
         for address in to_unblock:
             self._unblock(address)
 
