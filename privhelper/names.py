@@ -143,22 +143,26 @@ class Names:
     def claim(self, peer: Peer) -> None:
         """Give the accepted `peer` its name, in place of any entry with the same address or hosts name.
 
-        A *hosts name* is a node's name as it appears in the hosts file, with any suffix. Nothing happens if the agent
-        has deferred a new name, if the name is reserved, or if a token would replace an owner's approval.
+        A *hosts name* is a node's name as it appears in the hosts file, with any suffix. Nothing changes in the three
+        cases that are numbered below.
         """
         hosts_name = rules.add_suffix(self._pinned, peer.name)
         former_address = self._address_of.get(hosts_name.lower())
-        former_entry = None if former_address is None else self.entries[former_address]
+        former_entry = None
+        if former_address is not None:
+            former_entry = self.entries[former_address]
 
-        is_new_name = former_entry is None or former_entry.name != peer.name
-        if peer.is_name_deferred and is_new_name:  # the agent has asked us not to write a new name yet
+        # 1. The agent has asked us not to write a new name yet.
+        has_name_already = former_entry is not None and former_entry.name == peer.name
+        if peer.is_name_deferred and not has_name_already:
             return
 
-        # The former entry may be another node's, because `db`, `DB` and `db.suffix` count as the same hosts name. If it
-        # came with a certificate, `peer` may lack the right to replace it.
+        # 2. The former entry came with a certificate, and `peer` lacks the right to replace it. The entry may be
+        # another node's, because `db`, `DB` and `db.suffix` count as the same hosts name.
         if former_address is not None and self.is_reserved(former_address, peer):
             return
 
+        # 3. A token would replace an owner's approval. This call checks for that before it adds the entry.
         self._add_with_admission(peer, former_entry)
 
     def _add_with_admission(self, peer: Peer, former_entry: Entry | None) -> None:
@@ -194,8 +198,8 @@ class Names:
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
         """Release the names whose node or token is `revoked`, and then the held names that may no longer stay.
 
-        A name is *held* if its peer is gone. `idle_s` maps each held name's address to its time without a tunnel. Such
-        a name stays if it is acceptable for the hosts file, hasn't been idle too long, and ranks high enough.
+        A name is *held* if its peer is gone. `idle_s` maps each held name's address to its time without a tunnel. A
+        held name must be acceptable for the hosts file and not idle for too long. At most --max-peers of them stay.
         """
         if revoked:
             self._release_revoked(revoked)
@@ -206,7 +210,7 @@ class Names:
             return most_trusted_first.index(self.entries[address].admission), idle_s[address]
 
         candidates = [address for address in idle_s if self._may_stay_held(address, idle_s[address])]
-        staying = sorted(candidates, key=rank)[: self._pinned.max_peers]  # --max-peers limits the held names too
+        staying = sorted(candidates, key=rank)[: self._pinned.max_peers]
         leaving = idle_s.keys() - staying
         self.release(*leaving)
 
