@@ -103,11 +103,7 @@ class HostsFile:
     def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
         """Make `names` our only lines, and return whether a line had to be added.
 
-        Stale lines are disabled (commented out) first, so they stop resolving even if the later steps fail.
-
-        `at_exit` marks the last write, which may move the operator's lines and waits for the disk. It also goes ahead
-        without the lock if it must. Otherwise a name could stay in the file after its address is unblocked, and its
-        traffic would be sent unencrypted, which is worse than colliding with another writer.
+        `at_exit` marks the last write, which may move the operator's lines, and waits for the disk.
 
         Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
         """
@@ -121,15 +117,18 @@ class HostsFile:
 
         is_locked = self._lock()
         try:
-            # Disabling a line changes a single byte, which is safe even without the lock. The later steps need it.
+            # First comment out our stale lines, so that they stop resolving even if a later step fails. That changes
+            # one byte per line, which is safe even without the lock.
             missing_lines = self._disable_stale_lines(wanted_lines)
-            if not is_locked and not at_exit:
+
+            # The other steps need the lock, except at exit. A name that we left in the file could outlast the block on
+            # its address, and its traffic would then go unencrypted. That is worse than colliding with another writer.
+            may_go_on = is_locked or at_exit
+            if not may_go_on:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
             self._cut_out_disabled(at_exit=at_exit)
-            unplaced_lines = self._fill_gaps(missing_lines)
-            if unplaced_lines:
-                self._append(b"".join(unplaced_lines), sync=False)
+            self._add_lines(missing_lines)
         finally:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
@@ -213,44 +212,56 @@ class HostsFile:
         os.ftruncate(self._fd, start + len(appended))
 
     def _find_first_removable_gap(self, content: bytes, *, at_exit: bool) -> re.Match[bytes] | None:
-        """Return the first gap (a run of our disabled lines) that may be cut out now. All later gaps may go too.
+        """Return the first gap (a run of our disabled lines) that may be cut out now, or None if there is none.
 
-        Cutting out a gap moves all the lines after it. With `at_exit`, any line may move. Otherwise the operator's
-        lines must stay in place, and ours may move only if the file is so small that resolvers read it in one go.
+        Cutting out a gap moves all the lines after it, so the answer depends on which lines may move.
         """
-        if at_exit:
+        if at_exit:  # any line may move
             return self._gap.search(content)
 
+        # While wesher runs, the operator's lines must stay in place.
         gaps = self._list_gaps_after_operators_lines(content)
         if not gaps:
             return None
+        first_gap = gaps[0]
+        last_gap = gaps[-1]
 
-        # While lines are being moved, the file also holds a temporary copy of them.
-        copy_bytes = len(content) - gaps[0].start()  # an estimate
-        peak_file_bytes = len(content) + copy_bytes
+        # Our own lines may move if resolvers read the file in one go, even while it holds a temporary copy of them.
+        estimated_copy_bytes = len(content) - first_gap.start()
+        peak_file_bytes = len(content) + estimated_copy_bytes
         if peak_file_bytes <= ONE_READ_BYTES:
-            return gaps[0]
+            return first_gap
 
-        if gaps[-1].end() == len(content):  # nothing has to move for a gap at the very end
-            return gaps[-1]
+        # In a larger file, no line may move, so a gap can go only if it is at the very end.
+        if last_gap.end() == len(content):
+            return last_gap
         return None
 
     def _replace_tail(self, tail_start: int, lines: bytes, *, sync: bool) -> None:
-        """Replace everything from `tail_start` to the end of the file with `lines`, the part of it that is to stay.
+        """Replace the tail of the file, from `tail_start` on, with `lines`, the part of the tail that is to stay.
 
-        The names in `lines` must resolve at all times, so the file holds a temporary copy of them in the meantime.
+        The names in `lines` must resolve at all times, so a temporary copy of them is kept at the end of the file.
+        The comments show the file from `tail_start` on, after each step. BANNER marks a line as ours.
         """
-        # Append the copy, with a banner in front of it.
-        copy = self._line_end + lines
-        copy_end = self._append(copy, sync=sync)
-        copy_start = copy_end - len(copy)
+        # old tail | BANNER | copy of lines
+        banner_and_copy = self._line_end + lines
+        file_end = self._append(banner_and_copy, sync=sync)
+        old_tail_end = file_end - len(banner_and_copy)
 
-        # Fill the old tail with `#`. Along with that banner, it is now one disabled line of ours, safe to overwrite.
-        self._pwrite(b"#" * (copy_start - tail_start), tail_start)
+        # ######## | BANNER | copy of lines    (the old tail is now one disabled line of ours, safe to overwrite)
+        self._pwrite(b"#" * (old_tail_end - tail_start), tail_start)
 
-        # Write the lines in their new place, and cut off what follows: the rest of the disabled line, and the copy.
+        # lines ## | BANNER | copy of lines
         self._write_lines(lines, tail_start, sync=sync)
-        self._cut_off(tail_start + len(lines), copy_end)
+
+        # lines
+        self._cut_off(tail_start + len(lines), file_end)
+
+    def _add_lines(self, lines: Set[bytes]) -> None:
+        """Write `lines` over disabled ones where they fit, and append the others."""
+        unplaced_lines = self._fill_gaps(lines)
+        if unplaced_lines:
+            self._append(b"".join(unplaced_lines), sync=False)
 
     def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
         """Write `lines` over disabled ones, and return those that fit nowhere."""
@@ -266,24 +277,26 @@ class HostsFile:
     def _fill_gap(self, gap: re.Match[bytes], lines: list[bytes]) -> list[bytes]:
         """Write as many of `lines` as fit over `gap`, a run of our disabled lines, and return those that don't fit.
 
-        Each of our lines ends with the banner (`_line_end`), by which we recognise it. So a new line must either fill
-        the rest of the gap exactly, or leave the gap's last banner intact, which keeps the remainder ours.
+        We recognise our lines by the banner at their end (`_line_end`). Any unused rest of the gap must remain ours.
+        So a line fits if it either uses up the gap exactly, or ends before the gap's last banner.
         """
+        content = gap.string  # the whole file
         last_banner_at = gap.end() - len(self._line_end)
 
         unplaced_lines = []
-        start = gap.start()
+        write_at = gap.start()
         for line in lines:
-            end = start + len(line)
-            if end == gap.end():
-                # The line fills the rest of the gap exactly. Its banner lands on the gap's last one, which can stay.
-                self._blank_and_write(line, start, blank_until=last_banner_at)
-                start = end
-            elif end <= last_banner_at:
-                # The line ends inside an old one. Blank what is left of that, up to its banner, so it stays a comment.
-                next_banner_at = gap.string.index(self._line_end, end)
-                self._blank_and_write(line, start, blank_until=next_banner_at)
-                start = end
+            line_ends_at = write_at + len(line)
+            uses_up_gap = line_ends_at == gap.end()
+            spares_last_banner = line_ends_at <= last_banner_at
+            if uses_up_gap:
+                self._blank_and_write(line, write_at, blank_until=last_banner_at)
+                write_at = line_ends_at
+            elif spares_last_banner:
+                # The new line may cover only part of an old one. Blank the old one's rest, so that it stays a comment.
+                next_banner_at = content.index(self._line_end, line_ends_at)
+                self._blank_and_write(line, write_at, blank_until=next_banner_at)
+                write_at = line_ends_at
             else:
                 unplaced_lines.append(line)
         return unplaced_lines
