@@ -153,8 +153,8 @@ def _enter_sandbox(config: Configuration) -> None:
 
 def _serve(server: Server) -> int:
     """Serve agents, then take everything down or leave it for the next helper. Return the exit status."""
-    status = 1
-    hands_over = False
+    run_status = 1  # unless `run` returns normally
+    hands_over = False  # whether the tunnels stay up for the next helper
     try:
         server.run()
     except Violation as violation:
@@ -163,20 +163,24 @@ def _serve(server: Server) -> int:
         reason = f"stopping: {error}"
     else:
         reason = server.lifetime.reason
-        status = server.lifetime.status
+        run_status = server.lifetime.status
         hands_over = server.lifetime.hands_over
     finally:  # clean up even after an unexpected error, and before anything is logged
         cleanup_error = _clean_up(server.mesh, server.lifetime, hands_over=hands_over)
 
-    if cleanup_error:
-        status = 1
-    _log_exit(server.log, reason, cleanup_error, is_error=status != 0)
+    has_failed = bool(cleanup_error) or run_status != 0
+    _log_exit(server.log, reason, cleanup_error, is_error=has_failed)
 
     if hands_over and _needs_successor_at_once(server):
-        status = RESTART_STATUS
+        exit_status = RESTART_STATUS
+    elif cleanup_error:
+        exit_status = 1
+    else:
+        exit_status = run_status
+
     if server.agent is not None:
         server.agent.close()  # now rather than at our exit, so that the agent notices and has time to exit by itself
-    return status
+    return exit_status
 
 
 def _needs_successor_at_once(server: Server) -> bool:
