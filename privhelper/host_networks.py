@@ -190,26 +190,12 @@ def surroundings(
 ) -> Surroundings:
     """Return the addresses and networks that `host` already uses, which the rules compare with overlay addresses.
 
-    The comments on the result say what each field holds. All fields but the last two are limited to `overlay`, and
-    leave out what is on our own link, whose ifindex is `own_link`.
+    `own_link` is the ifindex of our link.
     """
     wesher_links = {link.index for link in host.links if link.alias == ALIAS}
     other_instances = wesher_links - {own_link}
 
-    # Sort the host's addresses and routes by who has put them there.
-    origins = _Origins(host, other_instances)
-    origins.needed.update(resolvers)
-    for address in host.addresses:
-        if address.index != own_link:
-            origins.add_address(address)
-
-    for route in host.routes:
-        is_marked_by_wesher = route.instance != 0  # a blocking or direct route of any instance (routes.py)
-        if is_marked_by_wesher or route.links == {own_link}:
-            continue
-        if _counts_as_network(route, overlay):
-            origins.add_route(route)
-
+    origins = _find_origins(host, overlay, resolvers, own_link=own_link, other_instances=other_instances)
     configured_networks = _select_within(map(ip_network, origins.configured), overlay)
 
     # Any stranger on the LAN can advertise a network through DHCP or as a router, so only some are plausible.
@@ -217,20 +203,40 @@ def surroundings(
     plausible_lans = select_plausible_lans(advertised_lans, overlay)
     doubtful_lans = advertised_lans.difference(plausible_lans)
     return Surroundings(
-        # What the administrator has configured.
+        # What the administrator has configured inside `overlay`.
         networks=tuple(sorted(configured_networks)),
-        # The addresses that other instances of wesher have on their links, or route into them.
+        # The addresses in `overlay` that other instances of wesher have on their links, or route into those links.
         used_by_other_instances=frozenset(address for address in origins.used_by_other_instances if address in overlay),
-        # What the host needs to stay online: its resolvers, and its addresses and gateways from DHCP or a router.
+        # What the host needs in `overlay` to stay online: resolvers, and addresses and gateways from DHCP or a router.
         needed=frozenset(address for address in origins.needed if address in overlay),
-        # The networks from DHCP or a router: those that we believe, and the rest.
+        # The networks inside `overlay` that come from DHCP or a router: those that we believe, and the rest.
         lans=tuple(sorted(plausible_lans)),
         doubtful=tuple(sorted(doubtful_lans)),
-        # Every address of this host.
+        # Every address of this host, in any network and on any link.
         addresses=_find_host_addresses(host),
-        # The addresses for which other instances of wesher have a blocking route.
+        # The addresses, in any network, for which other instances of wesher have a blocking route.
         blocked_by_other_instances=_find_blocked_by_other_instances(host, other_instances),
     )
+
+
+def _find_origins(
+    host: HostNetworks, overlay: Network, resolvers: Iterable[Address], *, own_link: int, other_instances: set[int]
+) -> _Origins:
+    """Sort the host's resolvers, addresses and routes by who has put them there. Leave out what is on our own link,
+    and the blocking and direct routes (routes.py) of every instance of wesher."""
+    origins = _Origins(host, other_instances)
+    origins.needed.update(resolvers)
+    for address in host.addresses:
+        if address.index != own_link:
+            origins.add_address(address)
+
+    for route in host.routes:
+        is_blocking_or_direct = route.instance != 0  # only those routes carry an instance's number
+        if is_blocking_or_direct or route.links == {own_link}:
+            continue
+        if _counts_as_network(route, overlay):
+            origins.add_route(route)
+    return origins
 
 
 def _find_host_addresses(host: HostNetworks) -> frozenset[Address]:
@@ -309,24 +315,31 @@ def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRou
         attachments=_find_attachments(host, pinned, wesher_links),
     )
 
-    # The routes are in the kernel's order. Among IPv4 routes with the same address and metric, it uses the first.
     seen_addresses = set()
-    for route in host.routes:
+    for route in host.routes:  # in the kernel's order
         if not _may_route_a_peer(route):
             continue
         address = route.destination.network_address
         is_first_route = address not in seen_addresses
         seen_addresses.add(address)
-        uses_foreign_link = bool(route.links - wesher_links)
 
-        if route.instance == instance:  # of our routes to single addresses, only the blocking ones carry this number
+        is_our_blocking_route = route.instance == instance  # tunnel routes carry no instance number
+        is_our_tunnel_route = route.links == {own_link} and route.kind == rt.UNICAST
+        if is_our_blocking_route:
             own_routes.blocked.add(address)
-        elif route.links == {own_link} and route.kind == rt.UNICAST:
+        elif is_our_tunnel_route:
             own_routes.routed.add(address)
-        elif address.version == 4 and is_first_route and uses_foreign_link:
-            # Another program has put its route first, so the kernel ignores ours. ConnMan does that, with SIOCADDRT.
+        elif is_first_route and _is_foreign_ipv4_route(route, wesher_links):
+            # Among IPv4 routes with the same address and metric, the kernel uses the first, so it ignores ours.
+            # ConnMan puts its routes first like this, with SIOCADDRT.
             own_routes.shadowed.add(address)
     return own_routes
+
+
+def _is_foreign_ipv4_route(route: HostRoute, wesher_links: set[int]) -> bool:
+    """Return whether `route` is for IPv4, and uses a link that belongs to no instance of wesher."""
+    foreign_links = route.links - wesher_links
+    return route.destination.version == 4 and bool(foreign_links)
 
 
 def _may_route_a_peer(route: HostRoute) -> bool:
