@@ -176,22 +176,30 @@ def packed_destination(family: int, route: Mapping[int, bytes]) -> bytes:
 
 def next_hops(route: Mapping[int, bytes]) -> tuple[list[int], list[bytes]]:
     """Return the links and the packed gateways in a route's attributes. An IPv4 route may have an IPv6 gateway."""
+    # A route with a single next hop describes it in the route's own attributes.
     links = [unpack_int(route[RTA_OIF])] if RTA_OIF in route else []
-    hops = [route]  # the attributes of each next hop. If there is only one hop, they are the route's own attributes
+    hops = [route]  # the attributes of each next hop
 
     # A route with several next hops lists them in RTA_MULTIPATH, each as a header followed by attributes.
     multipath = route.get(RTA_MULTIPATH, b"")
     offset = 0
-    while offset + _NEXT_HOP.size <= len(multipath):
+    while offset + _NEXT_HOP.size <= len(multipath):  # another header fits
         length, _, _, link = _NEXT_HOP.unpack_from(multipath, offset)
+        packed_hop = multipath[offset : offset + length]
         links.append(link)
-        hops.append(attributes(multipath[offset : offset + length], _NEXT_HOP.size))
+        hops.append(attributes(packed_hop, offset=_NEXT_HOP.size))
         offset += max(_NEXT_HOP.size, aligned(length))  # advance even if the length is invalid
+    return links, _list_gateways(hops)
 
+
+def _list_gateways(hops: list[Mapping[int, bytes]]) -> list[bytes]:
+    """Return the packed gateways in the attributes of a route's next hops."""
+    # A gateway of the route's own IP version is in RTA_GATEWAY.
     gateways = [hop[RTA_GATEWAY] for hop in hops if RTA_GATEWAY in hop]
+
+    # A gateway of the other IP version is in RTA_VIA, behind two bytes for its address family.
     for hop in hops:
-        # A gateway of the other IP version is in RTA_VIA instead, behind two bytes for its address family.
         via_address = hop.get(RTA_VIA, b"")[2:]
         if len(via_address) in (4, 16):  # IPv4 or IPv6
             gateways.append(via_address)
-    return links, gateways
+    return gateways
