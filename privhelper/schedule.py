@@ -23,7 +23,7 @@ class Schedule:
     that doesn't start below zero."""
 
     check_at: float = 0.0
-    _rest_until: float = 0.0  # no check starts before this
+    _no_check_until: float = 0.0  # the end of the rest after a check (REST_FACTOR)
     _repair_from: float = 0.0  # the end of the pause, before which checks repair nothing
     _pause_s: float = FIRST_PAUSE_S
     _found_at: float = 0.0  # when a check last found something to repair
@@ -33,30 +33,31 @@ class Schedule:
 
     def on_change(self, now: float) -> None:
         """Bring the next check forward, because another program has changed something."""
-        earliest_at = max(self._rest_until, now + SETTLE_S)
+        earliest_at = max(self._no_check_until, now + SETTLE_S)
         self.check_at = min(self.check_at, earliest_at)
 
     def on_checked(self, began: float, ended: float, *, has_found: bool, peer_count: int = 0) -> None:
-        """Schedule the next check, after one that ran from `began` to `ended`. `has_found` says whether that one
-        has repaired something or failed.
+        """Schedule the next check, after one that ran from `began` to `ended`.
 
-        There are two delays. During a *pause*, checks run but repair nothing. During a *rest*, no check runs at all.
+        `has_found` is true if the finished check has found a fault: it repaired something, or it failed.
         """
-        # Every check that was allowed to repair is followed by a pause, even if it has found nothing.
-        was_paused = not self.may_repair(began)
-        if not was_paused:
+        # A check that was allowed to repair starts a pause in repairs, even if it has found nothing.
+        could_repair = self.may_repair(began)
+        if could_repair:
             self._start_pause(ended, has_found=has_found)
 
-        # The slower the check was, the longer the rest. A rest has the same upper limit as a pause.
+        # No check at all may run for a while. The slower this one was, the longer we wait, up to a limit.
         duration_s = ended - began
-        self._rest_until = ended + min(REST_FACTOR * duration_s, LONGEST_PAUSE_S)
+        self._no_check_until = ended + min(REST_FACTOR * duration_s, LONGEST_PAUSE_S)
 
-        if has_found or was_paused:  # a repair may not last, or may have been put off
-            due_at = self._repair_from  # the end of the pause
-        else:
+        is_all_well = could_repair and not has_found
+        if is_all_well:
             interval_count = max(1.0, peer_count / PEERS_PER_INTERVAL)  # a large mesh is checked less often
             due_at = ended + CHECK_INTERVAL_S * interval_count
-        self.check_at = max(due_at, self._rest_until)
+        else:
+            # A repair may not last, or may still be waiting. So check again as soon as repairs are allowed.
+            due_at = self._repair_from
+        self.check_at = max(due_at, self._no_check_until)
 
     def _start_pause(self, now: float, *, has_found: bool) -> None:
         """Start a pause in repairs. Each fault doubles its length, and a long time without one resets it."""
