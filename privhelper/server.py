@@ -166,8 +166,8 @@ class Server:
         self.manager.send("STATUS=serving the agent")
         self._attach_agent(agent)
 
-        # If the hosts file has been replaced, we must restart to open the new one, which we do only while an agent is
-        # connected. An agent that is away during every periodic check would put that off forever, so try it now.
+        # Opening a replaced hosts file takes a restart, and we restart only while an agent is connected. The agent may
+        # be away at every periodic check, so take the chance now.
         if self.is_hosts_file_replaced:
             self._handle_replaced_hosts_file()
 
@@ -183,7 +183,7 @@ class Server:
         """Receive one request and answer it, or notice that the agent has gone. Raises Violation if it is invalid."""
         # With recv instead of recvmsg, the kernel drops any passed file descriptors. An empty packet counts as EOF.
         try:
-            request = agent.recv(protocol.MAX_REQUEST_BYTES + 1)
+            request = agent.recv(protocol.MAX_REQUEST_BYTES + 1)  # the extra byte reveals a request that is too long
         except ConnectionResetError:  # the agent exited without reading a reply
             request = b""
 
@@ -214,8 +214,8 @@ class Server:
         if self.mesh.has_news:
             self._send_news(Event.CHANGED)
 
-        # Without a listener, the launcher has started the agent in our own service, so we report for both processes.
-        if self.listener is None:
+        is_agent_in_our_service = self.listener is None  # an agent in a service of its own would connect to `listener`
+        if is_agent_in_our_service:  # so we report to the service manager for both processes
             self.manager.alive()  # a request shows that the agent is alive, so the watchdog covers both processes
             if op is Op.WRITE_HOSTS:  # the agent sends this once it has set all its peers
                 self.manager.ready("in the mesh")
@@ -345,10 +345,9 @@ class Server:
                 os.write(self.removals, b"!")  # `wesher status --check` counts the bytes in this file
 
     def _handle_replaced_hosts_file(self) -> bool:
-        """Update `is_hosts_file_replaced`, and return whether it has just become true. Deleting the file counts too.
+        """Notice if the hosts file has been replaced or deleted, and restart to open a replacement if we may.
 
-        The sandbox keeps us from opening a new file. So if there is one, and we may restart now, this also schedules
-        our exit. The next helper then takes over the tunnels, and opens the new file.
+        Return whether this call is the first to notice.
         """
         hosts = self.mesh.names.hosts
         if hosts is None:
@@ -357,7 +356,9 @@ class Server:
         self.is_hosts_file_replaced = hosts.is_replaced()
         is_newly_replaced = self.is_hosts_file_replaced and not was_replaced
 
-        if self._may_hand_over() and hosts.has_replacement():  # a file that was only deleted has no replacement
+        # The sandbox keeps us from opening the new file. So we exit, and the next helper takes over the tunnels and
+        # opens it. If the file was only deleted, there is nothing to open.
+        if self._may_hand_over() and hosts.has_replacement():
             self.log.warning(
                 "another file has replaced the hosts file; restarting to open it, while the tunnels stay up"
             )
