@@ -39,7 +39,10 @@ class Record:
         A full disk must not stop the tunnels, so this raises no OSError. It warns about the first failure in a row, and
         the next call tries again.
         """
-        if self._fd is None or (lines == self.saved and not self._has_failed):
+        if self._fd is None:  # there is no file
+            return
+        is_up_to_date = lines == self.saved and not self._has_failed
+        if is_up_to_date:
             return
 
         try:
@@ -48,8 +51,8 @@ class Record:
             if not self._has_failed:
                 self._warn(f"cannot record the blocked addresses and their names for the next boot: {error.strerror}")
             self._has_failed = True
-            # `saved` must hold only lines that are certainly on disk, and we don't know how far the write got. It never
-            # overwrites a line that is to stay, so we can still be sure of those that are in both sets.
+            # We don't know how far the write got, and `saved` must hold only lines that are certainly on disk. Those
+            # are the old lines that are also in `lines`, because `_write` never touches them.
             self.saved &= lines
         else:
             self._has_failed = False
