@@ -31,33 +31,25 @@ class PeerInstaller:
         return key in self._installed.active
 
     async def install(self, wanted: Sequence[Peer]) -> list[PeerVerdict]:
-        """Send what has changed and what was refused before, and return the verdict on each of `wanted`. If requests
-        fail, the others are still sent, and the first HelperRefused is raised."""
-        if self._is_listing_stale:
+        """Drop the peers that aren't `wanted`, and set the wanted ones that are new, changed or were refused before.
+        Return the helper's verdict on each of `wanted`, in the same order.
+
+        If a request fails, the remaining ones are still sent, and then the first HelperRefused is raised."""
+        if self._is_listing_stale:  # a request has failed, so ask the helper which peers it still has
             await self.notice_drops()
+        statuses = await self._review_endpoints(wanted)
 
-        statuses: Statuses = {}
-        if self._installed.needs_statuses(wanted):
-            with suppress(HelperRefused):  # the next audit makes up for it
-                statuses = await self._helper.read_counters()
-                self._installed.review_endpoints(wanted, statuses)
-
-        failures: list[HelperRefused] = []
-        for key in self._installed.list_unwanted(wanted):
-            try:
-                await self._drop(key)
-            except HelperRefused as refusal:
-                failures.append(refusal)
-                self._on_request_failed([key])
+        failures = await self._drop_unwanted(wanted)
 
         verdicts: dict[bytes, PeerVerdict] = {}
         changed = self._installed.list_changed(wanted)
         for start in range(0, len(changed), MAX_PEER_RECORDS):
             batch = changed[start : start + MAX_PEER_RECORDS]
-            verdicts |= await self._set(batch, statuses, failures)
-
+            verdicts |= await self._set(batch, statuses, failures)  # appends its errors to `failures`
         if failures:
             raise failures[0]
+
+        # An unchanged peer wasn't sent and has no new verdict. The helper has accepted it earlier.
         return [verdicts.get(peer.public_key, PeerVerdict.ACCEPTED) for peer in wanted]
 
     async def notice_drops(self) -> bool:
@@ -76,6 +68,28 @@ class PeerInstaller:
                 await self._drop(key)
             return bool(findings.looping or findings.damaged or findings.astray)
         return False
+
+    async def _review_endpoints(self, wanted: Sequence[Peer]) -> Statuses:
+        """Read WireGuard's peer statuses, and count each peer whose endpoint needs repair as changed.
+
+        Return the statuses. They are empty if no request depends on them, or if the helper can't read them."""
+        statuses: Statuses = {}
+        if self._installed.needs_statuses(wanted):
+            with suppress(HelperRefused):  # the next audit finds the endpoints that need repair
+                statuses = await self._helper.read_counters()
+                self._installed.review_endpoints(wanted, statuses)
+        return statuses
+
+    async def _drop_unwanted(self, wanted: Sequence[Peer]) -> list[HelperRefused]:
+        """Drop each installed peer that isn't `wanted`, and return the errors of the requests that have failed."""
+        failures: list[HelperRefused] = []
+        for key in self._installed.list_unwanted(wanted):
+            try:
+                await self._drop(key)
+            except HelperRefused as refusal:
+                failures.append(refusal)
+                self._on_request_failed([key])
+        return failures
 
     async def _set(
         self, peers: Sequence[Peer], statuses: Statuses, failures: list[HelperRefused]

@@ -110,13 +110,9 @@ class PeerSync:
         self._retention = retention
         self._log_limit = LogRateLimit()
 
-        # The names in the hosts file. A new name is deferred: it stays out of the file until its first handshake or a
-        # timeout. A saved node's name isn't new, unless the node has no metadata. That marks a contact that `wesher
-        # join` has saved, to which this host has never had a tunnel.
-        saved_names = (saved.name for saved in known_nodes.nodes if saved.meta is not None)
-        written_names = (peer.name for peer in self.active_peers.values() if not peer.is_name_deferred)
-        self._new_names = NewNames((*saved_names, *written_names))
-        self._names_written = asyncio.Event()
+        # The names in the hosts file.
+        self._new_names = NewNames(_list_established_names(known_nodes, self.active_peers))
+        self._names_written = asyncio.Event()  # clear while a name whose deferral has ended is still to be written
         self._names_written.set()
         self._is_hosts_file_replaced = False
         self._forgotten_names: set[str] = set()  # which the helper is still to release
@@ -128,8 +124,8 @@ class PeerSync:
         self._selector = PeerSelector(node.get_member, node.rank_members, self._list_underlay_addresses)
         self._wanted: dict[str, Peer] = {}
         self._marked_names: set[str] = set()  # the gateways in use, and the peers whose name is deferred
-        self._own_addresses: object = None  # as of the last sync of all names
-        self._full_sync_at = -inf
+        self._own_addresses: object = None  # this node's, at the last full sync; only compared to notice a change
+        self._full_sync_at = -inf  # when the next sync of all names is due
         self._keys_with_handshake: frozenset[bytes] = frozenset()
         self._handshakes_read_at = -inf
 
@@ -138,11 +134,11 @@ class PeerSync:
         self._helper_refusals: tuple[Refusal, ...] = ()
         self._lans: Sequence[Network] = ()
 
-        # What the tasks wait for. Both events start out set, so that `run` and `watch_helper` begin at once.
+        # What the tasks wait for. Both events start out set, so that the tasks begin at once.
         self._must_resend = True
-        self._changed = asyncio.Event()
+        self._changed = asyncio.Event()  # wakes `run`
         self._changed.set()
-        self._helper_changed = asyncio.Event()
+        self._helper_changed = asyncio.Event()  # wakes `watch_helper`
         self._helper_changed.set()
         self._audit_at = monotonic() + AUDIT_INTERVAL_S
 
@@ -353,23 +349,32 @@ class PeerSync:
     def _update_retained_peers(self, now: float) -> None:
         """Set `_retained_peers` to the peers that keep their tunnel although their member isn't live: those in a grace
         period (mesh/retention.py), and those whose tunnel still works (mesh/doubted_peers.py)."""
-        # Pass `_retention` the members that are gone, so that it can start their grace periods. Also pass the members
-        # that it already retains, so that it notices if one of them is live again.
+        peers_in_grace = self._update_grace_periods(now)
+        self._update_doubted_peers(names_in_grace={peer.name for peer in peers_in_grace})
+
+        ownership = self._local_node.ownership
+        admitted_peers = []
+        for peer in (*peers_in_grace, *self._doubted.peers):
+            # A peer is displaced if a token admitted it, and an owner has since signed its name, key or address.
+            has_lost_admission = ownership.is_displaced(peer) or ownership.has_expired(peer)
+            if not has_lost_admission:
+                admitted_peers.append(peer)
+
+        if ownership.is_revoked:  # this node itself is revoked, so no peer would answer it
+            self._retained_peers = ()
+        else:
+            self._retained_peers = tuple(admitted_peers)
+
+    def _update_grace_periods(self, now: float) -> Sequence[Peer]:
+        """Start and end the grace periods of absent members, and return the peers that are in one now."""
         members = list(self._node.get_gone())
+
+        # Add the members that are already retained, so that `_retention` notices if one of them is live again.
         for name in self._retention.list_names():
             member = self._node.get_member(name)
             if member is not None:
                 members.append(member)
-
-        peers_in_grace = self._retention.update(members, self.active_peers, now)
-        self._update_doubted_peers(names_in_grace={peer.name for peer in peers_in_grace})
-        peers = (*peers_in_grace, *self._doubted.peers)
-
-        ownership = self._local_node.ownership
-        admitted_peers = tuple(
-            peer for peer in peers if not (ownership.is_displaced(peer) or ownership.has_expired(peer))
-        )
-        self._retained_peers = () if ownership.is_revoked else admitted_peers  # nobody answers a revoked node
+        return self._retention.update(members, self.active_peers, now)
 
     def _update_doubted_peers(self, names_in_grace: Set[str]) -> None:
         """Set `_doubted` to the peers that gossip says are gone but whose tunnel still works, and test those tunnels.
@@ -423,8 +428,8 @@ class PeerSync:
     def _mark_peers(
         self, replaced_peers: Mapping[str, Peer | None], subnets: Mapping[str, int], deferred_names: Set[str]
     ) -> bool:
-        """Set `subnets` and `is_name_deferred` (the "marks") of the peers in `_wanted`, and compare each peer with its
-        former version. Return whether any is new, changed or to be reset.
+        """Set the two "marks" of the peers in `_wanted`: the fields `subnets` and `is_name_deferred`. Return whether
+        the helper needs an update, because a peer is new, has changed or is to be reset.
 
         replaced_peers    for each name that this sync has updated, the former peer or None
         subnets           for each gateway's name, the new value of `Peer.subnets`
@@ -438,23 +443,23 @@ class PeerSync:
             peer = self._wanted.get(name)
             if peer is None:
                 continue
-            former_peer = replaced_peers.get(name, peer)  # if it wasn't replaced, only its marks can change
-
-            subnet_bits = subnets.get(name, 0)
-            is_deferred = name in deferred_names
-            if peer.subnets != subnet_bits or peer.is_name_deferred != is_deferred:
-                peer = replace(peer, subnets=subnet_bits, is_name_deferred=is_deferred)
-
-            # `_list_differences` takes any new object for a change, so an unchanged peer gets its former object back.
-            # `!=` ignores `is_reset`, which is therefore tested separately.
-            if former_peer is None or peer != former_peer or peer.is_reset:
-                has_news = True
-                self._wanted[name] = peer
-            elif former_peer.is_reset:
-                self._wanted[name] = peer  # unchanged, but the former object would reset the tunnel again
-            else:
-                self._wanted[name] = former_peer
+            marked_peer = _apply_marks(peer, subnets=subnets.get(name, 0), is_name_deferred=name in deferred_names)
+            former_peer = replaced_peers.get(name, peer)  # if it wasn't replaced, `peer` is still the former version
+            has_news |= self._store_wanted(name, marked_peer, former_peer)
         return has_news
+
+    def _store_wanted(self, name: str, peer: Peer, former_peer: Peer | None) -> bool:
+        """Put `peer` into `_wanted`, and return whether it is new, differs from `former_peer` or is to be reset."""
+        if former_peer is None or peer != former_peer or peer.is_reset:  # `!=` ignores `is_reset`
+            self._wanted[name] = peer
+            return True
+
+        # The peer is unchanged. Reuse the former object if possible, because `_list_differences` compares by identity.
+        if former_peer.is_reset:
+            self._wanted[name] = peer  # the former object would reset the tunnel again
+        else:
+            self._wanted[name] = former_peer
+        return False
 
     def _list_underlay_addresses(self) -> set[str]:
         """Return the addresses that no token's node may take as its overlay address, because its route would cut this
@@ -639,6 +644,23 @@ def _log_refusal(refusal: Refusal) -> None:
     prefix = "" if refusal.peer_reason else "no hosts line: "
     reason = read_fault(refusal.peer_reason or refusal.hosts_reason)
     log.warning("node %s: %s%s", ascii(refusal.name), prefix, reason.cause)
+
+
+def _list_established_names(known_nodes: KnownNodes, active_peers: Mapping[str, Peer]) -> tuple[str, ...]:
+    """Return the names that may go into the hosts file at once when the agent starts.
+
+    Any other name is new, and is deferred: it stays out of the file until its first handshake or a timeout."""
+    # `wesher join` saves its contacts without metadata. This host has never had a tunnel to them, so they are new.
+    saved_names = (saved.name for saved in known_nodes.nodes if saved.meta is not None)
+    written_names = (peer.name for peer in active_peers.values() if not peer.is_name_deferred)
+    return (*saved_names, *written_names)
+
+
+def _apply_marks(peer: Peer, *, subnets: int, is_name_deferred: bool) -> Peer:
+    """Return `peer` with these two fields set. It is copied only if one of them changes."""
+    if peer.subnets != subnets or peer.is_name_deferred != is_name_deferred:
+        return replace(peer, subnets=subnets, is_name_deferred=is_name_deferred)
+    return peer
 
 
 def _list_differences(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> list[str]:

@@ -136,10 +136,10 @@ class TunnelReporter:
         self._gossip.process_output()
 
     async def build_report(self, name: str, destination: Address | None = None) -> TunnelReport:
-        """Describe how this node reaches the member `name`, which takes up to MAX_DIAL_TIMEOUT_S. Raises HelperGone.
+        """Describe how this node reaches the member `name`, and send the member a packet if it is testing the tunnel.
 
-        A tunnel test asks for several reports in a row. If bytes have arrived from the member since the previous one,
-        also send the member a packet, because our firewall may be dropping its test packets unanswered."""
+        With a `destination`, the report's open ports are those of that address. Takes up to MAX_DIAL_TIMEOUT_S, and
+        raises HelperGone."""
         member = self._find_member(name)
         is_tcp_open = None
         if member is not None:
@@ -156,9 +156,7 @@ class TunnelReporter:
         source_ip = None
         if peer is not None and tunnel is not None:
             source_ip = _find_unexpected_source(peer, tunnel)
-            has_received_more = self._track_received_bytes(name, tunnel.rx_bytes)
-            if has_received_more:
-                send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+            self._answer_test_packets(name, peer, tunnel.rx_bytes)
 
         return TunnelReport(
             handshake_age=compute_handshake_age(tunnel),
@@ -187,11 +185,18 @@ class TunnelReporter:
             return False
         return True
 
-    def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
-        """Record `rx_bytes`, and return whether it has changed since the previous report of the same test.
+    def _answer_test_packets(self, name: str, peer: Peer, rx_bytes: int) -> None:
+        """Send `peer` a packet if bytes have arrived from it since the previous report.
 
-        If so, the caller sends a packet back, because its firewall may be dropping the member's test packets. It must
-        never send first: that opens many firewalls for a while, and the test would then miss a closed port."""
+        A member that tests its tunnel sends us packets, and asks for several reports in a row. Our firewall may drop
+        the packets without a reply, so we reply here. We must never send first: that opens many firewalls for a while,
+        and the test would then miss a closed port."""
+        has_received_more = self._track_received_bytes(name, rx_bytes)
+        if has_received_more:
+            send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+
+    def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
+        """Record `rx_bytes`, and return whether it has changed since the previous report of the same test."""
         now = monotonic()
         self._received = {
             member_name: reading
@@ -208,9 +213,9 @@ class TunnelReporter:
         node knows of no obstacle. `is_member` says whether a member of that name was found."""
         has_peer = name in self._peer_sync.active_peers  # a peer can outlast a member that gossip has dropped
         if not has_peer:
-            why_not_a_member = self._explain_absence(name)
-            if why_not_a_member:
-                return why_not_a_member
+            known_cause = self._explain_absence(name)  # such as a wrong clock, a revocation, or that the node has left
+            if known_cause:
+                return known_cause
             if not is_member:
                 return Fault.NOT_A_MEMBER.encode()
 

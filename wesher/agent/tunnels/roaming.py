@@ -57,8 +57,11 @@ class Roaming:
             await self._test_tunnels()
 
     async def _test_tunnels(self) -> None:
-        """Send test packets into each tunnel until it answers, and reopen those that miss their deadline."""
-        await self._monitor.read_counters_now()  # what has arrived so far may have come over the last network
+        """Send test packets into each tunnel until it answers, and reopen those that miss their deadline.
+
+        Stop early if the host's network changes again, because a tunnel's silence then proves nothing."""
+        # Take a baseline, so that packets which arrived over the previous network don't count as answers.
+        await self._monitor.read_counters_now()
         began_at = monotonic()
         waiting_peers = self._monitor.list_reopenable_peers()
         deadlines = {peer.name: began_at + self._choose_patience(peer) for peer in waiting_peers}
@@ -70,15 +73,17 @@ class Roaming:
 
             now = monotonic()
             await self._monitor.read_counters_now()
-            if self._requested.is_set() or not find_default_route_sources():
-                return  # the network has changed again, so silence proves nothing
+            has_network_changed = self._requested.is_set() or not find_default_route_sources()
+            if has_network_changed:
+                return
 
             silent_peers = [peer for peer in waiting_peers if not self._has_answered(peer, since=began_at)]
             overdue_peers = [peer for peer in silent_peers if now >= deadlines[peer.name]]
             self._reopen(overdue_peers)
             waiting_peers = [peer for peer in silent_peers if now < deadlines[peer.name]]
 
-        self._was_away = False  # the early return skips this, so that the next test still sees the flag
+        # Every tunnel has answered or been reopened, so the host's time away from the network no longer matters.
+        self._was_away = False
 
     def _choose_patience(self, peer: Peer) -> float:
         """Return how many seconds the peer has to answer."""

@@ -191,10 +191,9 @@ class SizeTester:
                 tunnel.status = status
                 tunnel.watch.observe(status.tx_bytes, gossip_bytes[tunnel.peer.overlay_addr], self._mtu)
 
-            # WireGuard may have moved a relayed peer to a direct endpoint by itself. The peer's route then still has
-            # the lower MTU for relaying, so a test couldn't show that the direct path drops large packets. Skip it.
-            has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
-            if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
+            if tunnel.test is not None or _has_stale_route(tunnel.peer, status):
+                continue
+            if tunnel.watch.is_due(status.endpoint, now):
                 due_tests.append(_DueTest(tunnel, status.endpoint))
         return due_tests
 
@@ -217,3 +216,12 @@ class SizeTester:
 
 def _identify(peer: Peer) -> tuple[bytes, Address]:
     return peer.public_key, peer.overlay_addr
+
+
+def _has_stale_route(peer: Peer, status: PeerStatus) -> bool:
+    """Return whether we have set `peer` up as relayed, but WireGuard has moved it to a direct endpoint by itself.
+
+    The peer's route then still has the lower MTU for relaying, so a test couldn't show that the direct path drops large
+    packets."""
+    is_relayed = bool(peer.relay_port)
+    return is_relayed and peer.endpoint != status.endpoint

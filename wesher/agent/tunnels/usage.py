@@ -35,27 +35,38 @@ class TunnelUsage:
         self._observed_at = monotonic()
 
     def observe(self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus], now: float) -> None:
-        """Update `busy` from WireGuard's counters, which `statuses` has by public key. If any tunnel is in use, keep
-        gossip from going idle. Only a hidden node (one behind NAT or a firewall) needs either."""
+        """Update `busy` from WireGuard's counters, and keep gossip from going idle while any tunnel is in use.
+
+        This is needed only on a hidden node (one behind NAT or a firewall). `statuses` is keyed by public key."""
         if not self._node.identity.is_hidden:
-            self._gossip.demands = {}
+            self._gossip.demands = {}  # so that gossip stops counting its own traffic for `_update_busy`
             self._observed_at = now
             return
 
-        # Each peer's previous and current status. A new peer counts as unchanged.
-        status_pairs = [(self._statuses.get(key, status), status) for key, status in statuses.items()]
-        endpoints_sent_to = {new.endpoint for old, new in status_pairs if new.tx_bytes != old.tx_bytes}
+        endpoints_sent_to, most_received_bytes = self._compare_with_last_reading(statuses)
         self._update_busy(peers, statuses, endpoints_sent_to, now)
 
         elapsed_s = now - self._observed_at
-        received_bytes = max((new.rx_bytes - old.rx_bytes for old, new in status_pairs), default=0)
-        is_receiving = received_bytes >= MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
+        threshold_bytes = MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
+        is_receiving = most_received_bytes >= threshold_bytes
         if self.busy or is_receiving or self._is_gateway():
-            # Add the gap between two readings, which is long in a large mesh, so that this lasts until the next one.
+            # In a large mesh, readings are far apart. Add `elapsed_s`, so that gossip stays alert until the next one.
             self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)
 
         self._statuses = statuses
         self._observed_at = now
+
+    def _compare_with_last_reading(self, statuses: Mapping[bytes, PeerStatus]) -> tuple[Collection[object], int]:
+        """Return the endpoints of the tunnels that have sent anything since the last reading, and the most bytes that
+        any one tunnel has received since then."""
+        endpoints_sent_to = set()
+        received_bytes = []
+        for key, status in statuses.items():
+            former_status = self._statuses.get(key, status)  # a new peer counts as unchanged
+            if status.tx_bytes != former_status.tx_bytes:
+                endpoints_sent_to.add(status.endpoint)
+            received_bytes.append(status.rx_bytes - former_status.rx_bytes)
+        return endpoints_sent_to, max(received_bytes, default=0)
 
     def _update_busy(
         self,
