@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from importlib import import_module
 from inspect import cleandoc
-from typing import Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import click
 from click.shell_completion import CompletionItem
@@ -160,21 +160,25 @@ def _refuse_owner_command(args: Sequence[str]) -> None:
 
 
 def _put_command_first(args: list[str]) -> list[str]:
-    """Return `args` so that they start with a command, or with an option such as --help.
+    """Return `args` with the command first. Without a command, that is `agent`, which runs the daemon.
 
-    The daemon takes no arguments, so a first word that isn't an option must be a command. As in the Go wesher,
-    --log-level may come before `agent`.
+    (nothing)                  becomes  agent
+    --log-level debug agent    becomes  agent --log-level debug    (the Go wesher accepts this order)
+    --join HOST                becomes  agent --join HOST
+    status, --help, --version  stay as they are
     """
     if not args:
         return ["agent"]
 
-    length = _count_log_level_words(args[0])
-    log_level_words = args[:length]
-    later_words = args[length:]
+    log_level_length = _count_log_level_words(args[0])
+    log_level_words = args[:log_level_length]
+    later_words = args[log_level_length:]
     if later_words and later_words[0] == "agent":
         return ["agent", *log_level_words, *later_words[1:]]
 
-    if args[0].startswith("-") and args[0] not in _GROUP_OPTIONS:
+    # The daemon takes only options, so a first word that isn't an option must be a command.
+    starts_with_daemon_option = args[0].startswith("-") and args[0] not in _GROUP_OPTIONS
+    if starts_with_daemon_option:
         return ["agent", *args]
     return args
 
@@ -227,10 +231,13 @@ def _run_command() -> NoReturn:
     if command in _COMMANDS_THAT_KEEP_ROOT:
         keep_root()
 
+    # Newer versions of click raise this for a group without arguments. Click 8.1 prints the help itself and lacks the
+    # class, so the fallback is an empty tuple, which catches nothing.
+    no_args_error: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
     try:
         _prepare_process(command)
         cli.main(prog_name="wesher", standalone_mode=False)
-    except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
+    except no_args_error as error:
         click.echo(error.format_message(), err=True)
         sys.exit(2)
     except click.UsageError as error:
@@ -313,27 +320,40 @@ def _split_off_key_option(argv: Sequence[str]) -> tuple[str | None, list[str]]:
 
 
 def restart_without_key() -> None:
-    """If the arguments or the environment hold a cluster key, move it to a memfd and exec this program again. Every
-    user can read a process's arguments, and root can read its environment. Raises UsageError if the key is invalid."""
+    """If the arguments or the environment hold a cluster key, exec this program again with the key in a memfd instead.
+
+    Every user can read a process's arguments, and root can read its environment. Raises UsageError if the key is
+    invalid.
+    """
     extracted = extract_cluster_key(sys.argv[1:], os.environ)
     if extracted is None:
         return
 
-    key, argv, environment = extracted
-    if key is not None:  # None if the variable was empty or overridden, and only has to leave the environment
-        try:
-            parse_cluster_key(key)
-        except ValueError as error:
-            raise click.UsageError(f"--cluster-key: {error}") from None
+    # An empty or overridden WESHER_CLUSTER_KEY gives no key to pass on. We still restart, to get rid of the variable.
+    argv = [sys.executable, "-I", "-m", "wesher", *extracted.argv]
+    if extracted.key is not None:
+        _require_valid_key(extracted.key)
+        fd = _write_key_to_memfd(extracted.key)
+        argv.append(f"--cluster-key-file=/proc/self/fd/{fd}")
 
-        from wesher.common.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
+    os.execve(sys.executable, argv, extracted.environment)  # noqa: S606 - this program
 
-        fd = make_memfd("cluster-key", key.encode("utf-8", "surrogateescape"))
-        os.fchmod(fd, 0o600)
-        os.set_inheritable(fd, True)
-        argv = [*argv, f"--cluster-key-file=/proc/self/fd/{fd}"]
 
-    os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
+def _require_valid_key(key: str) -> None:
+    try:
+        parse_cluster_key(key)
+    except ValueError as error:
+        raise click.UsageError(f"--cluster-key: {error}") from None
+
+
+def _write_key_to_memfd(key: str) -> int:
+    """Return the descriptor of a private in-memory file that holds `key`. It stays open across an exec."""
+    from wesher.common.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
+
+    fd = make_memfd("cluster-key", key.encode("utf-8", "surrogateescape"))
+    os.fchmod(fd, 0o600)
+    os.set_inheritable(fd, True)
+    return fd
 
 
 def _handle_system_error(error: OSError) -> str:

@@ -53,16 +53,18 @@ def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bo
         watcher.watch()
         return
 
-    # A typo in one mesh's settings must not leave the other meshes without their rules. So collect such mistakes, apply
-    # the rules, and only then raise the first mistake. With --watch, it is raised at once instead.
+    # A typo in one mesh's settings must not leave the other meshes without their rules. So `read_forwarding` collects
+    # such errors in `mistakes`, and the first is raised only after the rules have been applied.
     mistakes: list[UserError] = []
     if watch:
-        forwarding = read_forwarding(interface, routes, mistakes=None)
+        forwarding = read_forwarding(interface, routes, mistakes=None)  # without a list, a mistake is raised at once
     else:
         forwarding = read_forwarding(interface, routes, mistakes=mistakes)
 
-    if remove:
-        forwarding = Forwarding([overlay._replace(subnets=()) for overlay in forwarding.overlays])
+    if remove:  # forward nothing: keep the meshes, but without their subnets and without guests
+        overlays_without_subnets = [overlay._replace(subnets=()) for overlay in forwarding.overlays]
+        forwarding = Forwarding(overlays_without_subnets)
+
     outcome = upkeep.apply(forwarding)
     if not mistakes:
         show("\n".join(_describe_forwarding(forwarding, outcome)))

@@ -170,33 +170,36 @@ def guest_add(
         guests = _parse_file(read_guests, old_text)
         _require_unused_name(name, guests)
 
-        host, wanted_port = endpoint or (guest_link.find_public_host(daemon), _NO_PORT)
+        if endpoint is None:
+            host = guest_link.find_public_host(daemon)
+            wanted_port = _NO_PORT
+        else:
+            host, wanted_port = endpoint
+
         mesh_networks = guest_link.list_mesh_networks(daemon)
         unrouted = _find_unrouted(reach, mesh_networks)
-        reach = reach or mesh_networks  # without --reach, the guest reaches the whole mesh
+        guest_reach = reach or mesh_networks  # without --reach, the guest reaches the whole mesh
 
         # The link is the WireGuard interface that all guests share.
-        text_with_link = _add_link_if_first_guest(old_text, net, reach, mesh_networks, wanted_port)
+        text_with_link = _add_link_if_first_guest(old_text, net, guest_reach, mesh_networks, wanted_port)
         link = _parse_file(read_link, text_with_link)
-        guest_link.check_networks(link, net, reach)
+        guest_link.check_networks(link, net, guest_reach)
         _check_exit_and_names(link, daemon.interface, has_exit=has_exit, has_names=names)
 
         address = _choose_free_address(link, guests)
         private_key = guest_link.generate_private_key()
         public_key = guest_link.derive_public_key(private_key)
-        new_guest = Guest(name, public_key, address, reach)
-        new_guest = _grant_names_and_exit(new_guest, daemon, host, has_names=names, has_exit=has_exit)
+        plain_guest = Guest(name, public_key, address, guest_reach)
+        new_guest = _grant_names_and_exit(plain_guest, daemon, host, has_names=names, has_exit=has_exit)
 
-        port = wanted_port or link.port
+        port = link.port if wanted_port == _NO_PORT else wanted_port
         settings = _format_app_settings(new_guest, private_key, link, f"{host}:{port}")
         picture = draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
 
         new_text = add_guest(text_with_link, new_guest)
         guest_link.replace_file_and_apply(old_text, new_text)
         if new_guest.names:
-            # If the name server doesn't answer, the file is rolled back. An empty text removes the link too.
-            text_to_restore = old_text if guests else ""
-            guest_link.await_name_server(link.address.ip, before=text_to_restore, after=new_text)
+            _await_name_server_or_roll_back(link, old_text, new_text, is_first_guest=not guests)
 
     click.echo(f"{settings}{picture}")
     next_steps = _list_next_steps(new_guest, link, port, has_picture=bool(picture))
@@ -278,6 +281,12 @@ def _format_app_settings(guest: Guest, private_key: str, link: GuestsLink, endpo
         has_exit=guest.has_exit,
     )
     return settings.format()
+
+
+def _await_name_server_or_roll_back(link: GuestsLink, old_text: str, new_text: str, *, is_first_guest: bool) -> None:
+    """Wait until the guests' name server answers. If it doesn't, remove the new guest again, and raise UserError."""
+    text_to_restore = "" if is_first_guest else old_text  # restoring an empty file removes the link too
+    guest_link.await_name_server(link.address.ip, before=text_to_restore, after=new_text)
 
 
 def _warn_of_obstacles(link: GuestsLink, unrouted: Sequence[Network]) -> None:

@@ -112,17 +112,21 @@ def _choose_contacts(
     *,
     can_ask: bool,
 ) -> list[TokenContact]:
-    """Return the token's contacts: this host's public address, if known, then the members in the agent's `answer`, and
-    last the contacts that this node passes on.
+    """Return the token's contacts, in this order:
 
-    The public address is `at`, the value of --at. Without it, the user may be asked for one.
+    1. This host's public address, if any. It comes from `at` (the value of --at), or from asking the user.
+    2. The members in the agent's `answer`.
+    3. The inherited contacts: the DNS names and HOST:PORT entries through which this node itself finds the mesh.
     """
     contacts = [TokenContact(contact.name.raw, str(contact.addr)) for contact in answer.contacts]
-    inherited = _list_inherited_contacts(answer, configured)  # DNS names and HOST:PORT contacts that this node uses
+    inherited = _list_inherited_contacts(answer, configured)
     public_addr = _parse_address(at, overlay_net)
-    is_reachable = not answer.hidden  # a hidden host is behind NAT or a firewall, and accepts no connections
-    needs_public_addr = public_addr is None and is_reachable and not inherited
-    if needs_public_addr and _are_private(contacts) and can_ask:
+
+    # Ask for a public address if the token would otherwise list only members with private addresses.
+    has_only_members = public_addr is None and not inherited
+    accepts_connections = not answer.hidden  # a hidden host is behind NAT or a firewall
+    needs_public_addr = has_only_members and accepts_connections and _are_private(contacts)
+    if needs_public_addr and can_ask:
         show(f"Other nodes reach this host at {contacts[0].address}, which is a private address.")
         public_addr = ask_for_address()
 

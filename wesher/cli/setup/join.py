@@ -280,13 +280,14 @@ def _require_access_rules(service: InstalledService, invitation: Invitation) -> 
 def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
     """Make this host a node of the `mesh`, skipping any step that an earlier join has completed.
 
-    This command can't start or restart a ManualService. There, it tells the administrator to do so and to repeat the
-    join, and the next run carries on.
+    A ManualService is one that systemd can't run, so this command can't start or restart it. The administrator is told
+    to start the daemon and to repeat the join, which then continues where this run has stopped.
     """
     candidate = _examine_host(service, mesh)
     is_manual = isinstance(service, ManualService)
     is_running_in_mesh = candidate.status is not None
-    if is_manual and is_running_in_mesh and candidate.needs_new_key:
+    runs_with_foreign_key = is_running_in_mesh and candidate.needs_new_key
+    if is_manual and runs_with_foreign_key:
         delete_node_key(service)
         name = candidate.name
         show(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
@@ -298,9 +299,13 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
 
     has_new_contacts = _offers_new_contacts(mesh, candidate)
     has_new_range = False  # whether the token's address range differs from the helper's
-    if candidate.signing is not None:  # the token can approve this node
-        has_new_range = candidate.signing.is_other_range()
-        is_signed = candidate.signing.sign(candidate.status)  # False unless a daemon runs with the token's settings
+    signing = candidate.signing
+    if signing is not None:  # the token can approve this node
+        has_new_range = signing.is_other_range()
+
+        # Signing succeeds here only if a daemon already runs with the token's settings. Otherwise, the node is signed
+        # once the service has started.
+        is_signed = signing.sign(candidate.status)
         if is_signed and is_manual:
             # An earlier join wrote the settings, and the administrator has started the daemon. Only the wait remains.
             _wait_for_tunnel(service, WAIT_S)
@@ -317,25 +322,29 @@ def _discard_former_node(candidate: _Candidate) -> _Candidate:
 
 
 def _set_up_unless_joined(mesh: _Mesh, candidate: _Candidate, *, has_new_contacts: bool, has_new_range: bool) -> None:
-    """Check the mesh and this host, write the settings, start the service, and wait for a tunnel.
-
-    If the host has already joined and needs no changes, merely report that. If its daemon already runs with the right
-    settings, waiting for a tunnel may be enough.
+    """Get this host into the mesh, with no more steps than it needs.
 
     has_new_contacts    whether joining would change the host's WESHER_JOIN
     has_new_range       whether the token's address range differs from the helper's
     """
     needs_restart = _is_cut_off(mesh, candidate) or has_new_range
     needs_changes = needs_restart or has_new_contacts or candidate.needs_new_key
-    if candidate.is_same_mesh and not needs_changes and _report_if_joined(candidate):
-        _warn_of_closed_ingress(candidate)
-        return
 
+    # A host that has already joined, and needs no changes, only gets a report.
+    if candidate.is_same_mesh and not needs_changes:
+        is_done = _report_if_joined(candidate)
+        if is_done:
+            _warn_of_closed_ingress(candidate)
+            return
+
+    # A daemon that already runs with the right settings may only need more time.
     settings = _make_settings_text(candidate)
-    may_keep_daemon = settings == candidate.former_settings and not needs_restart
-    if may_keep_daemon and _wait_for_running_daemon(candidate):
-        return
+    if settings == candidate.former_settings and not needs_restart:
+        is_done = _wait_if_daemon_may_join(candidate)
+        if is_done:
+            return
 
+    # Any other host needs the whole setup.
     view = _check_mesh_and_host(mesh, candidate)
     _warn_of_closed_ingress(candidate)
     _start_service(mesh, candidate, view, settings)
@@ -414,10 +423,11 @@ def _make_settings_text(candidate: _Candidate) -> str:
     return merge_settings(service.settings_file, candidate.former_settings, candidate.variables, configured)
 
 
-def _wait_for_running_daemon(candidate: _Candidate) -> bool:
-    """If the running daemon needs no restart, wait for its first tunnel and return True.
+def _wait_if_daemon_may_join(candidate: _Candidate) -> bool:
+    """If a daemon runs under the candidate's name, and has found the mesh or may yet find it, wait for its first tunnel
+    and return True. Raises CommandError if no tunnel works in time.
 
-    Return False at once if there is no daemon, if it has another node name, or if it should be restarted.
+    Otherwise, return False at once. The caller must then start or restart the service.
     """
     status = candidate.status
     if status is None or status.node.name.raw != candidate.name:
@@ -427,12 +437,12 @@ def _wait_for_running_daemon(candidate: _Candidate) -> bool:
     wait_s = max(0.0, WAIT_S - status.node.uptime_s)
     has_found_mesh = status.mesh.size != 1  # the size includes this node
 
-    # A daemon that hasn't found the mesh is normally restarted. This command can't restart a ManualService, so that
-    # gets the remaining time to try its saved nodes.
+    # A daemon that hasn't found the mesh is better restarted than waited for. But this command can't restart a
+    # ManualService, so such a daemon may use the remaining time to try its saved nodes.
     is_manual = isinstance(candidate.service, ManualService)
-    may_still_find_mesh = wait_s > 0 and bool(candidate.saved_state.nodes)
-    gets_more_time = may_still_find_mesh and is_manual
-    if has_found_mesh or gets_more_time:
+    has_nodes_to_try = bool(candidate.saved_state.nodes)
+    may_yet_find_mesh = is_manual and has_nodes_to_try and wait_s > 0
+    if has_found_mesh or may_yet_find_mesh:
         _wait_for_tunnel(candidate.service, wait_s)
         return True
     return False

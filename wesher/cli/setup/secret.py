@@ -37,8 +37,12 @@ def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
 
 
 def _read_input(parse: Callable[[str], object], *, is_terminal: bool) -> bytes:
-    """Read and return standard input, up to its end. A terminal's input also ends with Enter followed by a pause, and
-    a pipe's as soon as `parse` accepts it."""
+    """Read standard input until one of these happens, and return what was read:
+
+    - The input ends, or reaches _MAX_INPUT_BYTES.
+    - On a terminal, the user presses Enter, and a pause follows.
+    - On a pipe, the text so far is a complete secret, which means that `parse` accepts it.
+    """
     text = b""
     while len(text) < _MAX_INPUT_BYTES:
         piece = os.read(0, 1 << 16)
@@ -49,7 +53,7 @@ def _read_input(parse: Callable[[str], object], *, is_terminal: bool) -> bytes:
         is_complete = _can_parse(text, parse)
         if is_terminal:
             has_pressed_enter = piece.endswith(_FINAL_BYTES)
-            timeout_s = _PAUSE_S if is_complete else _LONG_PAUSE_S  # for the next line of a paste
+            timeout_s = _PAUSE_S if is_complete else _LONG_PAUSE_S  # how long to wait for more of a paste
             if has_pressed_enter and not _has_input_within(timeout_s):
                 break
         elif is_complete:

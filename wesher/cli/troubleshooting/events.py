@@ -36,15 +36,19 @@ def events(*, as_json: bool, no_follow: bool, is_new_only: bool, daemon: Daemon)
     else:
         subpath = ""
 
+    is_following = not no_follow
     try:
-        for event in daemon.stream(Event, subpath, is_endless=not no_follow):
+        for event in daemon.stream(Event, subpath, is_endless=is_following):
             if as_json:
                 click.echo(json.dumps(to_json(event)))
             else:
                 click.echo(format_event(event))
     except KeyboardInterrupt:
         return
-    if not no_follow:  # like `docker events`, so that a script or a service manager notices the gap
+
+    # A followed stream ends only if the daemon stops. Fail then, like `docker events`, so that a script or a service
+    # manager notices the gap.
+    if is_following:
         raise DaemonNotRunning("the daemon has stopped; run this command again once it is back")
 
 
