@@ -76,18 +76,19 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
 def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], body: bytes) -> list[KernelRoute] | None:
     """Return the next hops of the route in a netlink message, or None if it has nothing to do with the `subnets`.
 
-    `interfaces` maps indexes to names. Hops through any other interface are left out.
+    A default route gives None too. `interfaces` maps indexes to names, and hops through other interfaces are left out.
     """
     family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
     route_attributes = attributes(body, rtnetlink.ROUTE.size)
+    # Skip a route that is neither IPv4 nor IPv6, and a default route, which has no destination attribute.
     if family not in FAMILY.values() or rtnetlink.RTA_DST not in route_attributes:
         return None
 
     destination = rtnetlink.destination(body)
-    # Besides ordinary routes, the route to one of this host's own addresses counts, if a subnet is just that address.
+    # A subnet can be a single address of this host, such as 192.168.1.5/32. The route to it is local, not unicast.
     is_own_address = kind in rtnetlink.OF_THIS_HOST and destination in subnets
     is_into_subnet = kind == rtnetlink.UNICAST and any(map(destination.overlaps, subnets))
-    if not is_own_address and not is_into_subnet:
+    if not (is_own_address or is_into_subnet):
         return None
 
     indexes, _ = rtnetlink.next_hops(route_attributes)

@@ -176,7 +176,7 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
 
     @cache
     def follow(chain: str) -> tuple[int, int]:
-        """Return the two masks for all the packet's ports, as if they entered at this chain."""
+        """Return the masks `with_action` and `returned`, as if all the packet's ports entered at this chain."""
         with_action = 0  # the ports that may match a rule with one of the `actions`
         returned = 0  # the ports that may go back to the calling chain
         pending = _make_mask(packet.ports)  # the ports that may get as far as the next rule
@@ -186,12 +186,13 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
             if not may_match:
                 continue
 
-            stopped = must_match  # the ports that never reach the next rule
+            # The ports that certainly match never reach the next rule, unless they come back from a jump.
+            stopped = must_match
             if action in actions:
                 with_action |= may_match
             elif action == "return":
                 returned |= may_match
-            elif action == "jump":  # ports that return from the target go on with the next rule
+            elif action == "jump":
                 with_action_in_target, returned_from_target = follow(target)
                 with_action |= may_match & with_action_in_target
                 stopped = must_match & ~returned_from_target
@@ -225,7 +226,8 @@ def _list_ranges(mask: int) -> Ports:
 def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
     """Return two sets of destination ports: those that may meet all the rule's `conditions`, and those that must.
 
-    Each set is a mask, with one bit for each port. `_MASKS` has the pairs for results that don't depend on the port.
+    The two differ if we can't evaluate a condition. Each set is a mask, with one bit for each port. `_MASKS` turns a
+    result that holds for every port (NO, MAYBE or YES) into such a pair.
     """
     known_conditions, required_protocols, has_unknown = _split_conditions(conditions)
     if any(protocol != packet.protocol for protocol in required_protocols):
@@ -242,7 +244,8 @@ def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
             may_match, must_match = _match_ports(values, packet)
         else:
             may_match, must_match = _MASKS[_match_values(key, values, packet)]
-        if is_negated:  # a port may match `!= x` unless it must match `x`, and must match it if it can't match `x`
+        if is_negated:
+            # `!= x` is possible wherever `x` isn't certain, and certain wherever `x` isn't possible.
             may_match, must_match = ~must_match, ~may_match
 
         may_match_all &= may_match
@@ -333,22 +336,21 @@ def _match_connection(key: str, values: Collection[str], packet: Packet) -> _Mat
 def _match_ports(values: Collection[str], packet: Packet) -> tuple[int, int]:
     """Return the masks of the ports that may be among the `values`, and of those that certainly are.
 
-    Each value is a port, a range or something unknown, such as a named set. If one is unknown, or the packet stands for
-    all traffic and so has no particular port, then every port may match and none is certain to.
+    If the ports can't be compared, the result is MAYBE: every port may match, and none is certain to.
     """
     mask = 0
     for value in values:
-        if packet.ports == _ALL_TRAFFIC:
+        if packet.ports == _ALL_TRAFFIC:  # the packet has no particular port
             return _MASKS[_Match.MAYBE]
         port_range = _PORT_OR_RANGE.fullmatch(value)
-        if not port_range:
+        if not port_range:  # such as a named set
             return _MASKS[_Match.MAYBE]
 
         first = int(port_range["first"])
         last = int(port_range["last"]) if port_range["last"] else first
         ranges = ((first, last),)
         mask |= _make_mask(ranges)
-    return mask, mask
+    return mask, mask  # every value was understood, so each possible match is certain
 
 
 def _match_addresses(value: str, addresses: Network) -> _Match:

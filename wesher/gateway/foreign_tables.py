@@ -170,21 +170,22 @@ def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
 
 def _find_hooked_tables(kernel: Netlink, version: int, hooks: Collection[str]) -> list[tuple[int, bytes]]:
     """Return the family and the name of each foreign table with a chain for this IP version at one of the `hooks`."""
-    type_attributes = {attribute(_CHAIN_TYPE, f"{_CHAIN_TYPES[hook]}\0".encode()) for hook in hooks}
+    # Each hook has one type of chain that matters, "filter" or "nat". These are the types as netlink encodes them.
+    encoded_types = {attribute(_CHAIN_TYPE, f"{_CHAIN_TYPES[hook]}\0".encode()) for hook in hooks}
     hook_numbers = [HOOK_NAMES.index(hook.upper()) for hook in hooks]
 
     def find_table(chain: bytes) -> tuple[int, bytes] | None:
         """Return the table of the chain in a netlink message, or None if that chain is of no interest."""
         # Searching the bytes rules out most chains without parsing them.
-        if not any(type_attribute in chain for type_attribute in type_attributes):
+        if not any(encoded_type in chain for encoded_type in encoded_types):
             return None
         family = chain[0]
-        if _FAMILIES.get(family) not in ("inet", get_family(version)):
+        if _FAMILIES.get(family) not in ("inet", get_family(version)):  # "inet" covers both IP versions
             return None
 
         chain_attributes = attributes(chain, _REQUEST.size)
         hook_attributes = attributes(chain_attributes.get(_CHAIN_HOOK, b""))
-        if int.from_bytes(hook_attributes.get(_HOOK_NUMBER, b"")) not in hook_numbers:
+        if int.from_bytes(hook_attributes.get(_HOOK_NUMBER, b"")) not in hook_numbers:  # it is at another hook
             return None
 
         name = chain_attributes[_TABLE_NAME]
@@ -228,8 +229,9 @@ def _read_legacy_table(version: int, name: bytes) -> LegacyTable:
     level = _LEVELS[version]
     with socket.socket(FAMILY[version], socket.SOCK_DGRAM) as sock:
         for _ in range(_LEGACY_ATTEMPTS):
+            # Ask for the table's size first, because the request for its entries needs a buffer of exactly that size.
             info = exchange_socket_option(sock, level, _GET_INFO, name.ljust(_INFO.size, b"\0"))
-            _, hook_bits, *starts, size = _INFO.unpack(info)
+            _, hook_bits, *chain_offsets, size = _INFO.unpack(info)
 
             request = _ENTRIES.pack(name, size) + bytes(size)
             try:
@@ -237,6 +239,14 @@ def _read_legacy_table(version: int, name: bytes) -> LegacyTable:
             except BlockingIOError:  # the table has changed its size in between
                 continue
 
-            built_in_chains = {start: HOOK_NAMES[hook] for hook, start in enumerate(starts) if hook_bits & (1 << hook)}
+            built_in_chains = _name_built_in_chains(hook_bits, chain_offsets)
             return clear_counters(LegacyTable(version, built_in_chains, entries=response[_ENTRIES.size :]))
     raise OSError(errno.EAGAIN, "the table keeps changing")
+
+
+def _name_built_in_chains(hook_bits: int, chain_offsets: list[int]) -> dict[int, str]:
+    """Return the name of each built-in chain, by its offset in the table's entries.
+
+    If the table has a chain at hook N, then bit N of `hook_bits` is set, and the chain starts at `chain_offsets[N]`.
+    """
+    return {offset: HOOK_NAMES[hook] for hook, offset in enumerate(chain_offsets) if hook_bits & (1 << hook)}
