@@ -191,12 +191,12 @@ def read_guest_sections(
     """Return the guest in each of the `tables`, by name. `other_titles` are those of the file's other sections, in
     lower case. Raises ValueError for the first mistake."""
     guests: dict[str, GuestEntry] = {}
-    # Maps each public key and each address to the name that has it. It starts with the serving nodes' keys.
-    holders: dict[object, str] = {served.key: via for via, served in nets.items() if served.key}
+    # Each public key and each address may be used only once, so record who uses it. Nodes that serve guests have keys.
+    used_by: dict[object, str] = {guest_net.key: node for node, guest_net in nets.items() if guest_net.key}
     for name, table in tables.items():
         with locate(name):
             check_guest_name(name)
-            if name in other_titles or "ssh" in table:
+            if name in other_titles or "ssh" in table:  # only a node has a login
                 raise ValueError(f"{name} cannot be both a guest and a node")
             if len(guests) == MAX_GUESTS:
                 raise ValueError(f"a mesh can have at most {MAX_GUESTS} guests")
@@ -205,10 +205,10 @@ def read_guest_sections(
         guests[name] = guest
 
         for key, value in (("public-key", guest.public_key), ("address", guest.address)):
-            first_holder = holders.setdefault(value, name)
+            first_user = used_by.setdefault(value, name)  # this guest, unless the value is already in use
             with locate(name, key):
-                if first_holder != name:
-                    raise ValueError(f"{name} and {first_holder} have the same {key}")
+                if first_user != name:
+                    raise ValueError(f"{name} and {first_user} have the same {key}")
     return guests
 
 

@@ -343,16 +343,18 @@ def _take_login(table: dict[str, Any]) -> Login | None:
     container_or_unit = {key: table.pop(key) for key in _SERVICE_KEYS if key in table}
 
     is_container = "podman" in container_or_unit or "docker" in container_or_unit or "kubectl" in container_or_unit
-    is_sudo_valid = needs_root is True  # not just truthy: the file may have any type here
-    if is_container:
+    # The file may have a value of any type for `sudo`. A container accepts true or false, and any other node only true.
+    if is_container:  # noqa: SIM108 - plainer as two branches
         is_sudo_valid = isinstance(needs_root, bool)
+    else:
+        is_sudo_valid = needs_root is True
     if len(container_or_unit) > 1 or not is_sudo_valid:
         raise ValueError(
             "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
         )
 
     if not container_or_unit:
-        if destination is False:
+        if destination is False:  # ssh = false
             return None
         return Login(check_destination(destination))
 

@@ -418,8 +418,9 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
 def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_must_allow: bool) -> None:
     """Raise ValueError unless the assertion, a must-allow or a must-deny, holds on every node of `section`.
 
-    It must also hold for nodes that the file doesn't list, because a token may admit them later, even under a guest's
-    name. So `node` and `source` below can be patterns, such as db*, and `_narrow` explains which ones are tried.
+    A token may later admit a node that the file doesn't list, even under a guest's name. The assertion must hold for
+    such a node too. So `node` (which is connected to) and `source` (which connects) can be patterns, such as db*.
+    `_narrow` explains which patterns are tried.
     """
     for node in _list_nodes_to_try(file, section):
         rules = file.select_rules(node)
