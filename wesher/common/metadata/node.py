@@ -177,15 +177,17 @@ class NodeMeta:
     unanswered: int = 0
 
     def __post_init__(self) -> None:
-        """Raise ValueError for any value that the class's docstring rules out."""
+        """Raise ValueError if a field is invalid. Each message states the rule that was broken."""
         has_bad_fingerprint = any(len(fingerprint) != FINGERPRINT_SIZE for fingerprint in self.key_fingerprints)
         if len(self.key_fingerprints) > MAX_ANNOUNCED_KEYS or has_bad_fingerprint:
             raise ValueError("a few fingerprints, of 4 bytes")
         if self.version is not None and not _VERSION_TEXT.fullmatch(self.version):
             raise ValueError("a version is 1 to 16 letters, digits and .+-~_")
-        if self.certificate is not None and not _is_proof(self.certificate):
+        if self.certificate is not None and not _is_certificate_size_valid(self.certificate):
             raise ValueError("a certificate has 32, 96, 194 or 198 bytes")
-        if self.claim is None and self._has_optional_fields():  # a node without an address claim runs the Go wesher
+
+        is_go_node = self.claim is None  # the Go wesher sends no address claim
+        if is_go_node and self._has_optional_fields():
             raise ValueError("only a node with a claim announces its keys, version, certificate, address and networks")
 
         if len(self.public_key) != 32:
@@ -216,7 +218,7 @@ class NodeMeta:
         return self.claim is not None and bool(self.claim.flags & CARRIER_FLAG)
 
 
-def _is_proof(field: bytes) -> bool:
+def _is_certificate_size_valid(field: bytes) -> bool:
     """Return whether a field of kind 2 has the right length for what it holds."""
     if len(field) in (GOSSIP_KEY_SIZE, GOSSIP_KEY_SIZE + SIGNATURE_SIZE):
         return True
@@ -544,7 +546,7 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
     fields = _parse_fields(after_keys)
     version = fields.get(_VERSION_KIND, b"").decode("latin-1")
     certificate = fields.get(_CERTIFICATE_KIND)
-    if certificate is not None and not _is_proof(certificate):
+    if certificate is not None and not _is_certificate_size_valid(certificate):
         certificate = None
     unanswered = fields.get(_UNANSWERED_KIND, b"")
 
