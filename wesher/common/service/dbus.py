@@ -22,19 +22,19 @@ _CALL_SERIAL: Final = 2
 
 
 def call_systemd(path: str, interface: str, method: str, *arguments: str) -> Any:
-    """Call a method, and return the first value of its reply, in which a variant is a pair of signature and value.
-    Raises OSError if systemd can't be reached, or replies with an error."""
-    is_direct = os.geteuid() == 0
+    """Call a method of systemd, and return the first value of its reply. A D-Bus variant is returned as the pair
+    (signature, value). Raises OSError if systemd can't be reached, or replies with an error."""
+    uses_bus = os.geteuid() != 0  # root talks to systemd directly, because a minimal host has no message bus
     target = DBusAddress(path, "org.freedesktop.systemd1", interface)
-    signature = "s" * len(arguments)
+    signature = "s" * len(arguments)  # every argument is a string
     call = new_method_call(target, method, signature, arguments)
 
     with socket.socket(socket.AF_UNIX) as sock, sock.makefile("rb") as stream:
         sock.settimeout(_TIMEOUT_S)
-        sock.connect(_PRIVATE_SOCKET if is_direct else _SYSTEM_BUS)
+        sock.connect(_SYSTEM_BUS if uses_bus else _PRIVATE_SOCKET)
         _authenticate(sock, stream)
 
-        if not is_direct:
+        if uses_bus:  # the bus requires a Hello first, whereas systemd's own socket has no such method
             sock.sendall(message_bus.Hello().serialise(_HELLO_SERIAL))
         sock.sendall(call.serialise(_CALL_SERIAL))
         return _read_reply(stream)

@@ -86,11 +86,11 @@ def _keep_text(text: str) -> str:
 def read_service(name: str, edit: Callable[[str], str] = _keep_text) -> Service:
     """Return the service `name`, with or without `.service`, combined with its helper's service if it has one.
 
-    `edit` gets the text of each environment file, and returns the text to use. Raises NoUnit if the options can't
-    be determined, or UserError for a reserved name.
+    Each environment file's text is passed through `edit` before it is parsed. Raises NoUnit if the options can't be
+    determined, or UserError for a reserved name.
     """
     name = name.removesuffix(".service")
-    if re.fullmatch(r"wesher@priv(-.*)?", name):
+    if re.fullmatch(r"wesher@priv(-.*)?", name):  # a mesh named priv or priv-NAME
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
 
     properties = read_properties(name)
@@ -105,7 +105,7 @@ def read_service(name: str, edit: Callable[[str], str] = _keep_text) -> Service:
         # The helper listens where the agent connects. If both services set a variable, the agent's value wins.
         variables = {**helper_variables, "WESHER_LISTEN": helper_socket, **variables}
 
-    # User= and LoadCredential= stand in for options that aren't set.
+    # The units' User= is the default for --user, and the agent's LoadCredential= is the default for the cluster key.
     users = _describe_users(properties, helper_properties)
     if users:
         variables.setdefault("WESHER_USER", users)
