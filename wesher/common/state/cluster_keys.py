@@ -270,16 +270,16 @@ def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()
     if all(key.seconds_left is None for key in keys.held):
         return keys
 
-    position_by_fingerprint = {key_fingerprint: position for position, key_fingerprint in enumerate(needed)}
-    unneeded_position = len(position_by_fingerprint)
-    most_needed_first = sorted(
-        keys.held, key=lambda key: position_by_fingerprint.get(key.fingerprint, unneeded_position)
-    )
+    needed_positions = {key_fingerprint: position for position, key_fingerprint in enumerate(needed)}
+
+    def get_position(key: HeldKey) -> int:
+        """Return the key's position in `needed`. All other keys share the position after the last."""
+        return needed_positions.get(key.fingerprint, len(needed_positions))
 
     held = []
     dropped = list(keys.dropped)
-    for key in most_needed_first:
-        seconds_left = _count_down(key, seconds, is_needed=key.fingerprint in position_by_fingerprint)
+    for key in sorted(keys.held, key=get_position):
+        seconds_left = _count_down(key, seconds, is_needed=key.fingerprint in needed_positions)
         if seconds_left == 0:
             dropped.append(DroppedKey(key.fingerprint, key.phase))
         else:
@@ -298,10 +298,11 @@ def _count_down(key: HeldKey, seconds: float, *, is_needed: bool) -> float | Non
 def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterKeys:
     """Return the ring with the keys `held`, restarting the timer of each key whose role has changed.
 
-    The timer of every retiring key is also capped at the primary key's grace period. An attacker may have given the old
-    keys a very long timer, and the cap lets the next rotation shorten it.
+    The timer of every retiring key is also capped at the primary key's grace period. An attacker could rotate with a
+    very long grace period, to keep the old keys valid. The cap lets the operator's next rotation cut that short.
     """
     former_primary = keys.primary
+    # A timer is looked up by key and role, so a key that is new or has changed its role finds none.
     running_timers = {(key.key, _get_role(key, former_primary)): key.seconds_left for key in keys.held}
 
     held_fingerprints = {key.fingerprint for key in held}
@@ -311,12 +312,12 @@ def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterK
     timed_keys = []
     for key in ring.held:
         role = _get_role(key, primary)
-        seconds_left = running_timers.get((key.key, role))  # None if the key is new, had another role, or is primary
+        seconds_left = running_timers.get((key.key, role))
         if role is KeyRole.PENDING:
             seconds_left = _start_or_cap_timer(seconds_left, UNUSED_KEY_LIFETIME_S)
         elif role is KeyRole.RETIRING:
             seconds_left = _start_or_cap_timer(seconds_left, float(primary.grace))
-        timed_keys.append(replace(key, seconds_left=seconds_left))
+        timed_keys.append(replace(key, seconds_left=seconds_left))  # the primary has no timer, so it gets None
     return replace(ring, held=tuple(timed_keys))
 
 
@@ -330,8 +331,8 @@ def _start_or_cap_timer(seconds_left: float | None, lifetime_s: float) -> float:
 def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     """Return the ring with `new` added, or the same object if there is no room for it.
 
-    A key that ranks below the primary is only added if a slot stays free afterwards. A key that ranks higher may take
-    the last slot, and in a full ring it replaces the least valuable key."""
+    The last free slot is reserved for a key that outranks the primary. In a full ring, such a key replaces the least
+    valuable key, unless it would be the least valuable one itself."""
     free_slots = MAX_HELD_KEYS - len(keys.held)
     if new.rank < keys.primary.rank and free_slots <= 1:
         return keys
@@ -341,7 +342,7 @@ def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     least_valuable = _find_least_valuable_key(keys)
     are_both_unused = new.phase is KeyPhase.INSTALLED and least_valuable.phase is KeyPhase.INSTALLED
     if are_both_unused and new.rank < least_valuable.rank:
-        return keys  # `new` would itself be the least valuable key
+        return keys  # of two unused keys, the one with the lower rank is less valuable
 
     remaining_keys = [key for key in keys.held if key is not least_valuable]
     return _replace_held_keys(keys, (*remaining_keys, new))
