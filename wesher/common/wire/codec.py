@@ -98,8 +98,10 @@ def _decode(data: bytes, decoders: Mapping[int, Callable[[bytes], _M]]) -> _M:
 
 
 def _make_struct_writer(kind: type) -> Callable[[Any], bytes]:
-    """Return a function that encodes a message of the class `kind` as a struct, omitting empty source fields."""
-    attributes = kind.__dict__["__slots__"]  # in the same order as the fields
+    """Return a function that encodes a message of the class `kind` as a msgpack struct. The fields that say
+    where a ping comes from (`_SOURCE`) are omitted if they are empty."""
+    # The class declares its attributes in the order in which FIELDS lists their names on the wire.
+    attributes = kind.__dict__["__slots__"]
 
     # This is worked out once, because `write` runs for every message.
     fields = []

@@ -476,15 +476,16 @@ def _encode_handshake(tunnel: Handshake) -> bytes:
 
 
 def _encode_tunnel_report(report: TunnelReport) -> bytes:
-    """Return the body of a tunnel report: the fields of fixed size, the open port ranges, and the refusal."""
+    """Return the body of a tunnel report: the fields of fixed size, the open port ranges, and `refusal`, the text
+    that says why the member has no tunnel."""
     source = b"" if report.source_ip is None else encode_ip(report.source_ip)  # `pack` pads b"" with zeros
     range_count = _UNFILTERED if report.open_ports is None else len(report.open_ports)
     fixed_fields = _TUNNEL.pack(
         _encode_age(report.handshake_age),
         report.rx_bytes,
         report.tx_bytes,
-        min(report.missed_pings, 0xFF),
-        _TCP_RESULTS.index(report.is_tcp_open),
+        min(report.missed_pings, 0xFF),  # one byte
+        _TCP_RESULTS.index(report.is_tcp_open),  # False, True or None, as 0, 1 or 2
         source,
         range_count,
     )
@@ -616,10 +617,11 @@ def _decode_phase(phase: int) -> KeyPhase:
 
 
 def _decode_tunnel_report(body: bytes) -> TunnelReport:
-    """Decode a tunnel report. Raise struct.error if it is truncated, and WireError for an invalid value."""
+    """Decode a tunnel report: the fields of fixed size, the open port ranges, and the text that says why the member has
+    no tunnel. Raise struct.error if it is truncated, and WireError for an invalid value."""
     age, received, sent, missed_pings, tcp_result, source, range_count = _TUNNEL.unpack_from(body)
 
-    if range_count == _UNFILTERED:
+    if range_count == _UNFILTERED:  # the member may send anything, so no ranges follow
         ranges_end = _TUNNEL.size
         open_ports = None
     else:
@@ -627,7 +629,7 @@ def _decode_tunnel_report(body: bytes) -> TunnelReport:
         offsets = range(_TUNNEL.size, ranges_end, _PORT_RANGE.size)
         open_ports = tuple(_PORT_RANGE.unpack_from(body, offset) for offset in offsets)
 
-    refusal = body[ranges_end:]
+    refusal = body[ranges_end:]  # must be printable ASCII
     is_refusal_valid = len(refusal) <= MAX_REFUSAL_BYTES and all(0x20 <= byte < 0x7F for byte in refusal)
     if not is_refusal_valid or tcp_result >= len(_TCP_RESULTS):
         raise WireError(Reason.MALFORMED, "a tunnel report with invalid values")
@@ -638,7 +640,7 @@ def _decode_tunnel_report(body: bytes) -> TunnelReport:
         tx_bytes=sent,
         missed_pings=missed_pings,
         is_tcp_open=_TCP_RESULTS[tcp_result],
-        source_ip=decode_ip(source) if any(source) else None,
+        source_ip=decode_ip(source) if any(source) else None,  # all zeros stand for None
         refusal=refusal.decode("ascii"),
         open_ports=open_ports,
     )

@@ -92,9 +92,10 @@ class StreamReader:
     def _decrypt(self, data: bytes) -> bytes | None:
         """Buffer `data`, the next bytes of a stream that consists of a header and an encrypted blob. Return the
         plaintext if they complete the blob, and otherwise None. The header is checked as it arrives."""
-        if self._done:
+        if self._done:  # an earlier call has completed the blob
             return None
 
+        # Complete the header first. If earlier calls have done that, all of `data` is left over for the blob.
         data_after_header = self._buffer_up_to(data, _HEADER.size)
         _check_first_byte(self._buffer)
         if len(self._buffer) < _HEADER.size:
