@@ -124,7 +124,8 @@ class Setup:
         return name.removesuffix("-privhelper") + at + instance
 
     def _word_step(self, text: str) -> str:
-        """Spell out one step, given as the text between its square brackets, for the way wesher runs here."""
+        """Return the instruction for a step, worded for the way wesher runs here. `text` is the step without its square
+        brackets. For example, "restart" becomes "run `sudo systemctl restart wesher`" for a service."""
         step = _parse_step(text)
         wordings = _STEPS[step.kind]
         if self.is_container:
@@ -134,15 +135,16 @@ class Setup:
         else:
             template = wordings.by_hand
 
+        # Each template uses only some of the values below.
         _, at_sign, instance = self._unit.partition("@")
-        names = [option.removeprefix("--") for option in step.options]
-        variables = ["WESHER_" + name.upper().replace("-", "_") for name in names]
+        setting_names = [option.removeprefix("--") for option in step.options]
+        variables = ["WESHER_" + name.upper().replace("-", "_") for name in setting_names]
         needs_force = any(option in _MESH_WIDE_OPTIONS for option in step.options)
         return template.format(
             unit=self._unit,
             instance=at_sign + instance,  # "@lab" for wesher@lab, and "" for wesher
             options=", ".join(step.options),
-            settings="= ".join(names),  # for --a and --b, a template's "{settings}=" becomes "a= b="
+            settings="= ".join(setting_names),  # "a= b" for --a and --b; the template adds the last "="
             variables=", ".join(variables),
             force="--force " if needs_force else "",
             value=step.value,

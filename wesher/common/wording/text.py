@@ -139,24 +139,26 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
 def fold(parts: Sequence[str], max_width: int | None, separator: str = " ", indent: int = 2) -> Iterator[str]:
     """Join `parts` into lines of at most `max_width` characters, or into a single line if that is None.
 
-    Lines after the first are indented by `indent` spaces. A part is never split. If it is too long for such a line, it
-    gets a line of its own, which is indented by just 2 spaces.
+    Lines after the first are indented by `indent` spaces. A part is never split: one that doesn't fit even on a new
+    line stands alone, and is indented by just 2 spaces.
     """
     if max_width is None:
         yield separator.join(parts)
         return
 
     line = parts[0]
-    has_long_part = False  # whether `line` holds a part that gets a line of its own
+    is_standing_alone = False  # whether `line` holds such an overlong part, so that nothing may be added
     for part in parts[1:]:
         is_fitting = len(line) + len(separator) + len(part) <= max_width
-        if is_fitting and not has_long_part:
+        if is_fitting and not is_standing_alone:
             line += separator + part
             continue
 
         yield line
-        has_long_part = indent + len(part) > max_width
-        line_indent = 2 if has_long_part else indent
+
+        # Start the next line with this part.
+        is_standing_alone = indent + len(part) > max_width
+        line_indent = 2 if is_standing_alone else indent
         line = " " * line_indent + part.lstrip()
     yield line
 
