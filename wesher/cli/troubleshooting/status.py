@@ -159,9 +159,11 @@ def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
     if not status.node.approved:
         return ""
     owners = daemon.settings.find("owner") or ""
-    if "," not in owners:  # there is only one
+    has_several_owners = "," in owners
+    if not has_several_owners:
         return ""
-    if daemon.settings.find("address-range"):  # a token has signed this node
+    is_signed_by_token = bool(daemon.settings.find("address-range"))  # the setting holds the token's range
+    if is_signed_by_token:
         return ""
 
     from wesher.admin.diagnosis.remedies import explain_approval  # noqa: PLC0415 - most meshes have at most one owner
@@ -436,18 +438,21 @@ def _check_firewall(
             warnings.append(text)
     warnings += find_unforwarded()
 
-    closed_behind_nat = examiner.find_firewall_behind_nat()
-    if closed_behind_nat:
-        warnings.append(str(closed_behind_nat))
+    # A "hidden" node accepts no connections from outside. If the cause isn't its own firewall, check that the cluster
+    # port is open inside the tunnels, through which such a node gossips.
+    hiding_firewall = examiner.find_firewall_behind_nat()
+    if hiding_firewall:
+        warnings.append(str(hiding_firewall))
     elif status.node.hidden:
-        warnings += ingress.find_closed_gossip(int(daemon.settings.get_text("cluster-port")))
+        cluster_port = int(daemon.settings.get_text("cluster-port"))
+        warnings += ingress.find_closed_gossip(cluster_port)
 
-    # A mute peer's tunnel works, but our test packets get no answer. Blame the peer's firewall only if ours has no
-    # problem, because ours could be dropping the answers.
+    # A mute peer's tunnel works, but our test packets get no answer. If our firewall has a problem, it could be
+    # dropping the answers. Otherwise, blame the peer's firewall.
     if not problems:
         for name in examiner.list_mute_peers():
             warnings.append(str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)))
-    return _FirewallReport(problems, warnings, keeps_nodes_out=bool(problems or closed_behind_nat))
+    return _FirewallReport(problems, warnings, keeps_nodes_out=bool(problems or hiding_firewall))
 
 
 def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:

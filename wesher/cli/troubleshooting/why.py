@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from ipaddress import IPv4Address, ip_address
 from typing import Final, NamedTuple
 
 import click
 
+from privhelper.addressing import Network
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
@@ -183,8 +183,7 @@ def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> 
     """Return the one of `guests` that `target`, which is HOST[:PORT], refers to by name or address. Return None if
     there is no such guest, or if HOST is a peer.
 
-    Raises CommandError if HOST is a guest that this node serves but `guests` lacks, or an unknown address in a network
-    for guests.
+    Raises CommandError if HOST is not among `guests`, but is a guest of this node or an address in a guests' network.
     """
     host = target.partition(":")[0]
     if _is_peer(Name(host), status):
@@ -196,13 +195,23 @@ def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> 
     if any(host in (entry["name"], entry["address"]) for entry in list_served_guests()):
         raise CommandError(f"{Name(host)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
 
+    guest_net = _find_guest_net(host, status, guests)
+    if guest_net is not None:
+        raise CommandError(f"{guest_net} is for guests, and this node admits none at {host}; see: wesher-owner access")
+    return None
+
+
+def _find_guest_net(host: str, status: NodeStatus, guests: list[GuestAddress]) -> Network | None:
+    """Return the accepted subnet that contains both `host` and one of the `guests`, or None if there is none."""
+    try:
+        address = ip_address(host)
+    except ValueError:  # `host` is a name
+        return None
+
     accepted_subnets = [accepted.subnet for accepted in status.subnets]
     for net in select_guest_nets(accepted_subnets, guests):
-        with suppress(ValueError):  # the host may be a name
-            if ip_address(host) in net:
-                raise CommandError(
-                    f"{net} is for guests, and this node admits none at {host}; see: wesher-owner access"
-                )
+        if address in net:
+            return net
     return None
 
 

@@ -141,29 +141,36 @@ def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> 
     """Yield the matrix of who sees whom: the columns' numbers, a row for each node, and a legend."""
     size = len(graph.names)
     digits = len(str(size))
+    numbers = [str(number).rjust(digits) for number in range(1, size + 1)]
     labels = []
-    for number, name in enumerate(graph.names, 1):
-        labels.append(f"{number:>{digits}}  {shorten(str(name), _MAX_NAME_CHARS)}")
+    for number, name in zip(numbers, graph.names, strict=True):
+        labels.append(f"{number}  {shorten(str(name), _MAX_NAME_CHARS)}")
 
-    margin = max(map(len, labels)) + 2
+    margin = max(map(len, labels)) + 2  # the width to the left of the first column
     gap_count = size - 1
     has_room_for_gaps = max_width is None or margin + size + gap_count <= max_width
     gap = " " if has_room_for_gaps else ""
-    for position in range(digits):  # each label starts with its number, which is written downwards above its column
-        yield " " * margin + gap.join(label[position] for label in labels)
+    yield from _draw_column_numbers(numbers, margin, gap)
 
     pair_by_names = {frozenset((pair.first, pair.second)): pair for pair in pairs}
     used_symbols: set[str] = set()
     for label, observer in zip(labels, graph.names, strict=True):
         if observer not in graph.reporting_names:
-            yield label
+            yield label  # without a report from this node, its row is empty
             continue
         symbols = [_choose_symbol(graph, pair_by_names, observer, observed) for observed in graph.names]
         used_symbols.update(symbols)
         cells = [Span(gap + symbol, _SYMBOL_COLOURS.get(symbol)) for symbol in symbols]
-        yield [Span(label.ljust(margin - len(gap))), *cells]
+        label_width = margin - len(gap)  # the first cell's gap is part of the margin
+        yield [Span(label.ljust(label_width)), *cells]
 
     yield from _format_legend(used_symbols, max_width)
+
+
+def _draw_column_numbers(numbers: Iterable[str], margin: int, gap: str) -> Iterator[Line]:
+    """Yield the matrix's heading, in which each of the equally wide `numbers` is written downwards above its column."""
+    for digits_in_line in zip(*numbers, strict=True):
+        yield " " * margin + gap.join(digits_in_line)
 
 
 def _choose_symbol(graph: Graph, pair_by_names: Mapping[frozenset[Name], Pair], observer: Name, observed: Name) -> str:
