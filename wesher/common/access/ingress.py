@@ -152,20 +152,28 @@ class Ingress:
         for diagnosis in self.find_closed_to_guests(rules_in_force):
             yield Severity.WARNING, str(diagnosis)
 
-        allows_only_named_ports = is_filtering and all(rule.ports for rule in host_rules)
         for firewall in self.firewalls:
             fix = self.explain_opening(firewall, rules_in_force)
-            closed_ports = _find_closed_named_ports(firewall, host_rules)
             if self._closes_everything(firewall):
                 yield _report_all_closed(firewall, fix, has_owner=has_owner, is_gateway=is_gateway)
-            elif closed_ports:
-                ports = _describe(closed_ports)
-                diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
-                yield Severity.WARNING, str(diagnosis)
-            elif firewall.drops_most_tcp_ports and not allows_only_named_ports:
-                ports = self._describe_open_ports(firewall)
-                diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
-                yield Severity.NOTE, str(diagnosis)
+            else:
+                yield from self._judge_partly_open(firewall, fix, host_rules, is_filtering=is_filtering)
+
+    def _judge_partly_open(
+        self, firewall: Firewall, fix: str, host_rules: Rules, *, is_filtering: bool
+    ) -> Iterator[tuple[Severity, str]]:
+        """Yield a warning if the firewall drops a port that one of the `host_rules` names. Otherwise, yield a note if
+        it drops most TCP ports although wesher lets some node reach every port."""
+        closed_ports = _find_closed_named_ports(firewall, host_rules)
+        allows_every_port = not is_filtering or any(not rule.ports for rule in host_rules)  # no ports means all ports
+        if closed_ports:
+            ports = _describe(closed_ports)
+            diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
+            yield Severity.WARNING, str(diagnosis)
+        elif firewall.drops_most_tcp_ports and allows_every_port:
+            ports = self._describe_open_ports(firewall)
+            diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
+            yield Severity.NOTE, str(diagnosis)
 
     def _find_open_tcp_ports(self, firewall: Firewall) -> Ports:
         """Return the TCP ports that the firewall may let through, other than wesher's own."""

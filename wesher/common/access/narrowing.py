@@ -25,11 +25,11 @@ _ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes")
 def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
     """Return whether going from the `old` settings to the `new` ones does nothing but take access away.
 
-    Dropping an accepted subnet counts as more than that, because this node's own packets for the subnet would then take
-    another route. Only a subnet that contains guests may be dropped. Raises ValueError if a setting is invalid.
+    Raises ValueError if a setting is invalid.
     """
     for name, option in SETTABLE.items():
-        if name not in _ACCESS_SETTINGS and old.get(option.env_var, "") != new.get(option.env_var, ""):
+        is_changed = old.get(option.env_var, "") != new.get(option.env_var, "")
+        if is_changed and name not in _ACCESS_SETTINGS:
             return False
 
     old_rules = _read(old, "allow")
@@ -44,6 +44,15 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
         if added_items:
             return False
 
+    return _drops_only_guest_nets(old, new)
+
+
+def _drops_only_guest_nets(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
+    """Return whether every subnet that the `new` settings stop accepting contains guests.
+
+    Dropping any other subnet does more than take access away: this node's own packets for that subnet would then take
+    another route.
+    """
     dropped = [route.network for route in _read(old, "accept-routes") if route not in _read(new, "accept-routes")]
     dropped_guest_nets = select_guest_nets(dropped, _read(old, "guests"))
     return all(network in dropped_guest_nets for network in dropped)
@@ -57,20 +66,21 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
     wanted_guests = set(_read(wanted, "guests"))
     guests = [guest for guest in _read(present, "guests") if guest in wanted_guests]
 
-    # Keep each present route that overlaps a wanted one. Such a route is being resized rather than removed, and the
-    # remaining guests still need it.
+    # A route that overlaps a wanted one is being resized rather than removed. Keep it, because the remaining guests
+    # still need it.
     routes = [route for route in _read(present, "routes") if _overlaps(route.network, _read(wanted, "routes"))]
 
-    # Keep every accepted subnet, except a guests' network that is no longer wanted; `only_closes` says why.
+    # Keep a guests' network only if it is still wanted. Keep every other accepted subnet, because dropping one would
+    # reroute this node's own packets.
     accepted = []
     for route in _read(present, "accept-routes"):
         is_guest_net = _has_guests(route.network, present)
         if not is_guest_net or _overlaps(route.network, _read(wanted, "accept-routes")):
             accepted.append(route)
 
-    changes = _keep(present, "guests", guests)
-    changes |= _keep(present, "routes", routes)
-    changes |= _keep(present, "accept-routes", accepted)
+    changes = _make_removal(present, "guests", guests)
+    changes |= _make_removal(present, "routes", routes)
+    changes |= _make_removal(present, "accept-routes", accepted)
     changes |= _narrow_rules(_read(present, "allow"), _read(wanted, "allow"), routes)
     return changes
 
@@ -176,7 +186,7 @@ def _intersect_pair(first: AccessRule, second: AccessRule) -> Iterator[AccessRul
     yield AccessRule("+".join(names), ports, destination)
 
 
-def _keep(settings: Mapping[str, str], name: str, kept_items: Sequence[Any]) -> dict[str, str]:
+def _make_removal(settings: Mapping[str, str], name: str, kept_items: Sequence[Any]) -> dict[str, str]:
     """Return the change, if any, that leaves only the `kept_items` in the setting `name`, spelled as they are now."""
     items = _read(settings, name)
     if len(kept_items) == len(items):
