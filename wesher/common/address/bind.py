@@ -50,7 +50,8 @@ def select_bind_address(
     if bind_addr is not None and not bind_addr.is_unspecified:
         return BindAddress(bind_addr, bind_addr.packed, "from --bind-addr")
 
-    # Here, a `bind_addr` is a wildcard such as 0.0.0.0, with which the Go wesher advertises only private addresses.
+    # Any `bind_addr` that gets here is a wildcard, such as 0.0.0.0. Given one, the Go wesher advertises only private
+    # addresses, so prefer those.
     wants_private = bind_addr is not None
     usable = list_usable_addresses(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
     if not usable:
@@ -64,11 +65,14 @@ def select_bind_address(
     best = usable[0].address
     if bind_iface is not None:
         return BindAddress(best, best.packed, f"the first address of {bind_iface}")
+
+    wildcard = bind_addr or IPv4Address(0)
+    would_go_wesher_bind_best = not (wants_private or is_private(best))
     return BindAddress(
-        bind=bind_addr or IPv4Address(0),
+        bind=wildcard,
         advertised=encode_address(best),
         why=f"the best address is on {usable[0].interface}",
-        public=None if wants_private or is_private(best) else best,
+        public=best if would_go_wesher_bind_best else None,
     )
 
 
@@ -83,7 +87,7 @@ def list_usable_addresses(
     Transient and link-local (169.254.0.0/16) addresses are only a last resort."""
     if bind_iface is not None:
         on_interface = [entry for entry in host_addresses if entry.interface == bind_iface]
-        usable = [entry for entry in on_interface if entry.address.version == 4 or not entry.address.is_link_local]
+        usable = [entry for entry in on_interface if not _is_ipv6_link_local(entry.address)]
         return _keep_least_flawed(usable)
 
     vpns = find_vpn_interfaces(host_addresses)
@@ -91,6 +95,10 @@ def list_usable_addresses(
     usable = [entry for entry in host_addresses if _is_usable(entry, default_iface)]
     usable.sort(key=lambda entry: _rank(entry, default_iface, default_route_sources, vpns, wants_private=wants_private))
     return _keep_least_flawed(usable)
+
+
+def _is_ipv6_link_local(address: Address) -> bool:
+    return address.version == 6 and address.is_link_local
 
 
 def _keep_least_flawed(entries: Sequence[InterfaceAddress]) -> list[InterfaceAddress]:

@@ -69,7 +69,7 @@ def choose_address(
         return _replace_unusable(current.ip, host, live, remembered, is_held=is_held)
 
     untried = [address for address in host.direct if address not in current.former_ips]
-    ipv4_replacement = _find_ipv4(current.ip, host, live, untried)  # only an IPv6 address can have one
+    ipv4_replacement = _find_ipv4(current.ip, host, live, untried)  # None unless the current address is IPv6
     if ipv4_replacement is not None:
         return ipv4_replacement
     if current.is_reached:
@@ -103,24 +103,22 @@ def _replace_unreached(
 ) -> Address | None:
     """Return the replacement for an address at which no member has reached this host, or None to keep it.
 
-    There are two candidates: another address at which a member has reached the host, and the source address that the
-    kernel chooses for packets to the members."""
+    There are two candidates, and either may be missing. `reached_ip` is another address at which a member has reached
+    the host. `new_source` is the `untried` (never advertised) address from which the kernel sends to the members."""
     advertised = current.ip
-    reached = current.other_reached_ip
+    reached_ip = current.other_reached_ip
     new_source = _find_new_source(advertised, host, live, remembered, untried)
 
+    if reached_ip is not None:
+        alternative = new_source or advertised
+        if _is_reached_better(reached_ip, alternative, host):
+            return reached_ip
+        return new_source  # if this is None, the advertised address stays
+
     if new_source is None:
-        if reached is not None and _is_reached_better(reached, advertised, host):
-            return reached
-        return None  # keep the advertised address
+        return None
 
-    if reached is not None:
-        if _is_reached_better(reached, new_source, host):
-            return reached
-        return new_source
-
-    # No member has reached this host at any address, so switch to the new source. The exception is a switch from IPv4
-    # to an IPv6 address on a live member's link, because some members have no IPv6.
+    # Some members have no IPv6, so don't give up IPv4 for an IPv6 address on a live member's link.
     is_switch_to_ipv6 = advertised.version == 4 and new_source.version == 6
     if is_switch_to_ipv6 and any(is_same_link(new_source, member.ip) for member in live):
         return None

@@ -39,14 +39,17 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
         return None
 
     last_address = encode_address(ip_address(saved.local_node.gossip_addr))
-
-    # Ask whether the last address is still usable. Claiming that it is reached, and passing no members, leaves
-    # `find_better_address` no other reason to replace it.
-    current = CurrentAddress(make_endpoint(last_address, _ANY_PORT).ip, is_reached=True)
-    replacement = find_better_address(config, interfaces, current, live=(), remembered=())
-    if replacement is not None:
+    if _should_replace(last_address, config, interfaces):
         return None
     return last_address, "the other nodes know this address"
+
+
+def _should_replace(address: bytes, config: AgentConfig, interfaces: InterfaceReader) -> bool:
+    """Return whether `address` has become unusable, and this host has another one to advertise."""
+    # `find_better_address` also replaces an address that is unreached, or that doesn't suit the members. To rule out
+    # both reasons, claim that the address is reached, and pass no members.
+    current = CurrentAddress(make_endpoint(address, _ANY_PORT).ip, is_reached=True)
+    return find_better_address(config, interfaces, current, live=(), remembered=()) is not None
 
 
 def choose_advertised_address(
@@ -54,19 +57,21 @@ def choose_advertised_address(
 ) -> tuple[bytes, str]:
     """Return the address to advertise, and the reason for it.
 
-    That is the address from which this host sends to the contacts, or else to the saved members. If it is no better
-    than the address in `config`, return the latter with an empty reason."""
-    guess = CurrentAddress(make_endpoint(config.advertised_addr, _ANY_PORT).ip)
-    nodes = saved.nodes
-    if saved.local_node is not None and saved.local_node.translated_addr:
-        # In the last run, the members reached this node at a public address that NAT translated. The node still answers
-        # at that address, so the members would refuse a different one. To stay with that address's IP version, ignore
-        # the contacts and members that have the other version.
-        version = ip_address(saved.local_node.translated_addr).version
-        contacts = [contact for contact in contacts if contact.ip.version == version]
-        nodes = tuple(node for node in nodes if ip_address(node.gossip_addr).version == version)
+    The default is `config.advertised_addr`, whose reason is empty. A better address may be the one from which this host
+    sends to the `contacts`, or else to the saved members."""
+    default = CurrentAddress(make_endpoint(config.advertised_addr, _ANY_PORT).ip)
+    live = contacts
+    remembered = saved.nodes
 
-    better = find_better_address(config, interfaces, guess, contacts, nodes)
+    if saved.local_node is not None and saved.local_node.translated_addr:
+        # In the last run, the members knew this node by a public address that NAT translated. The node still answers
+        # there, so the members would refuse a different address. Keep to the same IP version, by considering only the
+        # contacts and members that have that version.
+        version = ip_address(saved.local_node.translated_addr).version
+        live = [contact for contact in contacts if contact.ip.version == version]
+        remembered = tuple(node for node in saved.nodes if ip_address(node.gossip_addr).version == version)
+
+    better = find_better_address(config, interfaces, default, live, remembered)
     if better is None:
         return config.advertised_addr, ""
     return encode_address(better), "the route to the other nodes uses it"
@@ -80,7 +85,7 @@ def find_better_address(
     remembered: Sequence[SavedNode],
 ) -> Address | None:
     """Return the address to advertise instead of the `current` one, or None if that should stay or there is no other.
-    `live` holds the endpoints of live members, or at startup those of --join."""
+    `live` holds the endpoints of live members, or at startup those of --join. `remembered` is from the state file."""
     advertised = current.ip
     host_addresses = interfaces.read()
     default_sources = find_default_route_sources()
@@ -89,16 +94,17 @@ def find_better_address(
     )
 
     if config.bind_iface:
-        # With --bind-iface, changing the address takes a restart. So keep the current address while it is usable, and
-        # never change the IP version: a brief loss of IPv4 doesn't justify switching to IPv6.
+        # Gossip is bound to the advertised address, so the agent would have to restart to change it. A brief loss of
+        # IPv4 doesn't justify a restart on IPv6, so consider only addresses of the same IP version.
         usable = [entry for entry in usable if entry.address.version == advertised.version]
-        if any(entry.address == advertised for entry in usable):
+        is_still_usable = any(entry.address == advertised for entry in usable)
+        if is_still_usable:
             return None
 
     host = _describe_host(usable, find_vpn_interfaces(host_addresses), default_sources)
     remembered_endpoints = [make_endpoint(ip_address(node.gossip_addr).packed, _ANY_PORT) for node in remembered]
-    is_held = any(entry.address == advertised for entry in host_addresses)
-    better = choose_address(current, host, live, remembered_endpoints, is_held=is_held)
+    is_still_on_host = any(entry.address == advertised for entry in host_addresses)
+    better = choose_address(current, host, live, remembered_endpoints, is_held=is_still_on_host)
     return None if better == advertised else better
 
 
