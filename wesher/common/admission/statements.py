@@ -126,7 +126,7 @@ def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token 
         EXPIRING_TOKEN    name length | name | public key | prefix length | network address | expiry
         CERTIFICATE       name length | name | public key | gossip key | overlay address
 
-    A token's name is the start of the node names that it admits.
+    A token's name is the start of the node names that it admits. Its prefix length is that of the network, as in /24.
     """
     kind = signed.statement[:1]
     body = signed.statement[1:]
@@ -144,18 +144,19 @@ def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token 
     if not is_valid_peer_name(name):
         return None
 
-    with suppress(ValueError):  # not an address, or not the first of a network
+    with suppress(ValueError):  # an address has the wrong length, or a network is invalid
         if kind == TOKEN and tail:
             prefix_length = tail[0]
             address = tail[1:]
             return Token(public_key, name, ip_network((address, prefix_length)))
 
         if kind == EXPIRING_TOKEN and len(tail) > EXPIRY_SIZE:
+            prefix_length = tail[0]
+            address = tail[1:-EXPIRY_SIZE]
             expires_at = int.from_bytes(tail[-EXPIRY_SIZE:])
-            if expires_at:  # 0 would mean never, which is invalid for this kind
-                prefix_length = tail[0]
-                address = tail[1:-EXPIRY_SIZE]
-                return Token(public_key, name, ip_network((address, prefix_length)), expires_at)
+            if expires_at == 0:  # would mean never, which is invalid for this kind
+                return None
+            return Token(public_key, name, ip_network((address, prefix_length)), expires_at)
 
         if kind == CERTIFICATE:
             gossip_key = tail[:_KEY_BYTES]

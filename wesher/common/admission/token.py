@@ -182,14 +182,7 @@ def _parse_invitation(fields: Any) -> Invitation:
     node_name = ""
     has_grant = bool(prefix)  # a grant lets machines admit themselves, under names with this prefix
     if has_grant:
-        addresses, *expiry = optional  # `expiry` is empty if the grant never expires
-        grant = Grant(
-            prefix=parse_pattern(prefix + "*"),
-            addresses=_parse_text(addresses, parse_address_range),
-            seed=_parse_bytes(seed, SEED_SIZE),
-            signature=_parse_bytes(signature, SIGNATURE_SIZE),
-            expires_at=_parse_expiry(*expiry),
-        )
+        grant = _parse_grant(prefix, seed, signature, optional)
     elif optional:
         (name,) = optional
         node_name = _parse_text(name, _parse_invited_name)
@@ -205,6 +198,18 @@ def _parse_invitation(fields: Any) -> Invitation:
         grant=grant,
         needs_rules=needs_rules,
         node_name=node_name,
+    )
+
+
+def _parse_grant(prefix: Any, seed: object, signature: object, range_and_expiry: list[object]) -> Grant:
+    """Return the grant that these items of a token describe. Raises ValueError or TypeError if one is invalid."""
+    addresses, *expiry = range_and_expiry  # `expiry` has one item, or none if the grant never expires
+    return Grant(
+        prefix=parse_pattern(prefix + "*"),
+        addresses=_parse_text(addresses, parse_address_range),
+        seed=_parse_bytes(seed, SEED_SIZE),
+        signature=_parse_bytes(signature, SIGNATURE_SIZE),
+        expires_at=_parse_expiry(*expiry),
     )
 
 
