@@ -78,7 +78,9 @@ def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dic
         else:
             changes[variable] = value
 
-    if changes.get("WESHER_ALLOW") == "" and "allow=" not in words:
+    leaves_no_access_rule = changes.get("WESHER_ALLOW") == ""
+    is_explicit_reset = "allow=" in words
+    if leaves_no_access_rule and not is_explicit_reset:
         raise ValueError(
             "without any rule, every node can reach every port; write allow= for that, or allow=none to admit nobody"
         )
@@ -101,7 +103,7 @@ def _parse_assignment(word: str) -> _Assignment:
         name = name[:-1]
 
     option = find_setting(name)
-    example_value = option.metavar or 1
+    example_value = option.metavar or "1"
     if not equals:
         raise ValueError(f"{name} needs a value; write {name}={example_value}, or {name}= for the default")
     _check_characters(option, value)

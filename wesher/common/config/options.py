@@ -122,7 +122,7 @@ def parse_overlay_net(text: str) -> Network:
     if "%" in text:
         raise ValueError(f"'{text}' has a zone index; use a network without %, such as fd00::/8")
 
-    # A node could end up with such an address, for example that of a cloud's metadata service, 169.254.169.254.
+    # No node may get a special address, such as that of a cloud's metadata service, 169.254.169.254.
     special_networks = (*NOT_HOSTS, ip_network("169.254.0.0/16"))
     if any(net.overlaps(special) for special in special_networks):
         raise ValueError(f"{net} cannot carry an overlay; use a private network such as 10.0.0.0/8 or fd00::/8")

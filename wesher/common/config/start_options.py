@@ -244,22 +244,25 @@ def _check_guests(options: StartOptions) -> None:
 
 
 def _check_guest(guest: GuestAddress, options: StartOptions) -> None:
-    """Raise ValueError unless the guest is either in one of this node's own subnets, or in one that it accepts only
-    from gateways that are listed by their full names."""
+    """Raise ValueError unless the guest is in one of two places: a subnet that this node advertises, or a subnet that
+    it accepts from named gateways."""
     if guest.address in options.overlay_net:
         raise ValueError(f"--guests: {guest} is in the overlay net; guests need a network of their own")
 
-    accepted_subnet = next((subnet for subnet in options.accept_routes if guest.address in subnet.network), None)
-    is_accepted = accepted_subnet is not None
+    accepted_subnets = [subnet for subnet in options.accept_routes if guest.address in subnet.network]
+    is_accepted = bool(accepted_subnets)
     is_advertised = any(guest.address in route.network for route in options.routes)
     is_in_exactly_one = is_accepted != is_advertised
     if not is_in_exactly_one:
         raise ValueError(
             f"--guests: {guest} must be in a subnet of either --accept-routes or --routes; list its network in one"
         )
-    if accepted_subnet is None:  # this node serves the guest itself
-        return
+    if is_accepted:
+        _check_gateways_are_named(guest, accepted_subnets[0])
 
+
+def _check_gateways_are_named(guest: GuestAddress, accepted_subnet: AcceptedSubnet) -> None:
+    """Raise ValueError unless the guest's subnet is accepted only from gateways that are listed by their full names."""
     has_wildcard = any("*" in name for name in accepted_subnet.gateways)
     is_accepted_from_any_node = not accepted_subnet.gateways
     if has_wildcard or is_accepted_from_any_node:
