@@ -30,7 +30,8 @@ def ask_in_turn(
     """Send `message`, the encoded `query`, to one resolver after another. Return the first good response, or else the
     last one, or None if there was none.
 
-    The next resolver is asked as soon as those before it have failed, or are slow. A slow one can still win.
+    Each resolver gets a head start over the next, which ends early if any resolver responds or fails. A response that
+    arrives after its resolver's head start still counts.
     """
     unasked = list(resolvers)
     last_response = None
@@ -44,11 +45,10 @@ def ask_in_turn(
                     upstream = _send_query(sockets, resolver, message, kind)
                     awaited.register(upstream, selectors.EVENT_READ)
                 except OSError:
-                    continue
+                    continue  # ask the next resolver without waiting
 
-            wait_s = deadline - time.monotonic()
-            if unasked:
-                wait_s = min(_HEAD_START_S, wait_s)
+            time_left_s = deadline - time.monotonic()
+            wait_s = min(_HEAD_START_S, time_left_s) if unasked else time_left_s
             for response in _await_responses(awaited, query, wait_s):
                 if is_good(response):
                     return response
