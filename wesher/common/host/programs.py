@@ -86,8 +86,8 @@ def start_detached(*command: str) -> None:
 
 
 def run_untrusted(*command: str, user: Credentials, given: bytes, timeout_s: float, max_output_bytes: int) -> bytes:
-    """Run a program that an attacker might take over as `user`, with `given` as its input, and return its standard
-    output. It gets a session of its own, or it could type commands into root's terminal.
+    """Run a program as `user`, with `given` as its input, and return its standard output. An attacker might take the
+    program over, so it gets a session of its own, from which it can't type commands into root's terminal.
 
     Raises OSError if it can't be run or times out, and ValueError if the output is too long.
     """

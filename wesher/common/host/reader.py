@@ -81,14 +81,11 @@ class _Channel:
 
 def _receive_result(reply_fd: int) -> Any:
     """Return the result that root's `_answer` sends on this socket, or raise it if it is an exception. Raises
-    KeyboardInterrupt if root closes the socket without a result."""
+    KeyboardInterrupt if root closes the socket without a result, which means that Ctrl-C has interrupted it."""
     with socket.socket(fileno=reply_fd) as reply, reply.makefile("rb") as stream:
         first_byte, result_fds, _, _ = socket.recv_fds(reply, 1, 1)
         if not first_byte:
-            # Ctrl-C has interrupted root, which passes it on to us as SIGINT. Ignore that signal, or it would interrupt
-            # our cleanup. SIG_IGN won't do, because Python then reports a signal that is already pending as an error.
-            if threading.current_thread() is threading.main_thread():
-                signal.signal(signal.SIGINT, lambda *_: None)
+            _ignore_forwarded_interrupt()
             raise KeyboardInterrupt
         result = pickle.loads(first_byte + stream.read())  # noqa: S301 - from root
 
@@ -97,6 +94,14 @@ def _receive_result(reply_fd: int) -> Any:
     if result_fds:  # the result is a socket
         return socket.socket(fileno=result_fds[0])
     return result
+
+
+def _ignore_forwarded_interrupt() -> None:
+    """Ignore SIGINT from now on. Root forwards Ctrl-C to the reader as that signal, which would interrupt the cleanup
+    of a reader that has already raised KeyboardInterrupt."""
+    if threading.current_thread() is threading.main_thread():  # no other thread may set a handler
+        # SIG_IGN won't do, because Python then reports a signal that is already pending as an error.
+        signal.signal(signal.SIGINT, lambda *_: None)
 
 
 @dataclass(slots=True)
@@ -162,7 +167,8 @@ def keep_root() -> None:
 
 @contextmanager
 def drop_root_after_opening() -> Iterator[None]:
-    """Fork the reader, which runs the block while it is still root, and then drops its privileges.
+    """Fork, run the block as root in the child, and then drop the child's privileges. The rest of the command runs in
+    that child, which is called the reader.
 
     The parent never enters the block, and raises SystemExit once the reader has finished. If this command needs no
     reader, or has one already, the block simply runs.
@@ -176,7 +182,7 @@ def drop_root_after_opening() -> Iterator[None]:
     if not fork.is_child:
         sys.exit(fork.child_exit_status)
 
-    _process.is_opening = True  # meanwhile, the stand-ins from `delegate` make their calls in this process
+    _process.is_opening = True  # makes delegated functions run in this process, which is still root
     try:
         yield
     finally:
@@ -267,8 +273,8 @@ def _is_installation_public() -> bool:
 
 
 def _detach(channel_fd: int, interrupt_fd: int) -> None:
-    """Make the reader give up the terminal, and every inherited file descriptor but these two. With a descriptor of the
-    terminal, even in another session, it could catch a password."""
+    """Make the reader give up the terminal, and every inherited file descriptor but these two. A hijacked reader could
+    use a descriptor of the terminal to catch a password, even from another session."""
     os.setsid()
     stdout = _TextOutput(sys.stdout, _print_output)
     stderr = _TextOutput(sys.stderr, _print_error)
@@ -315,19 +321,21 @@ def _exit_if_reader() -> Iterator[None]:
 
     The reader's exit status is 0 if the block ends normally, the number in a SystemExit, and 1 for any other exception.
     """
-    status = 1
+    exit_status = 1
     try:
         yield
-        status = 0
+        exit_status = 0
+    except KeyboardInterrupt:  # needs no traceback
+        raise
     except BaseException as failure:
         if isinstance(failure, SystemExit) and isinstance(failure.code, int):
-            status = failure.code
-        elif _is_reader() and not isinstance(failure, KeyboardInterrupt):
-            traceback.print_exc()  # os._exit, below, ends the reader before Python can print it
+            exit_status = failure.code
+        elif _is_reader():
+            traceback.print_exc()  # os._exit, below, ends the reader before Python can print the traceback
         raise
     finally:
         if _is_reader():
-            os._exit(status)
+            os._exit(exit_status)
 
 
 class _Output(io.RawIOBase):
@@ -392,7 +400,7 @@ def _serve(connection: socket.socket) -> None:
             record = request[_FUNCTION_NUMBER_BYTES:]
             function, is_slow = offered[function_number]
 
-            # Each request gets a socket of its own for the result.
+            # Send the reader a new socket for the result. A file descriptor needs some data to carry it, hence the dot.
             reply, readers_end = socket.socketpair()
             with readers_end:
                 socket.send_fds(connection, [b"."], [readers_end.fileno()])

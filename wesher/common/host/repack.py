@@ -13,8 +13,8 @@ def write_installer(release: str, token: str, output: BinaryIO) -> None:
     """Write a script that installs `release` and joins with `token`, unless that is empty. Raises OSError if the
     release can't be read, or `output` can't be written.
 
-    A broken pipe needs no message from us: the program that was reading `output`, such as an ssh that can't connect,
-    has printed its own. click exits quietly on EPIPE.
+    Callers need not catch a broken pipe: click exits quietly on EPIPE, and the program that was reading `output`, such
+    as an ssh that can't connect, has printed its own error.
     """
     header = Path(release, "header.sh").read_bytes()
     token_assignment = f"\ntoken={shlex.quote(token)}".encode()

@@ -80,18 +80,19 @@ class Credentials:
         os.setgroups([])
         os.setresgid(self.gid, self.gid, self.gid)
 
-        # Emptying the bounding set takes SETPCAP, and changing the uid takes SETUID.
+        # Keep two extra capabilities for now: SETPCAP to empty the bounding set, and SETUID to change the uid.
         set_capabilities({*capabilities, SETPCAP, SETUID}, inheritable=capabilities)
         _limit_bounding_set(())
         prctl.set_keepcaps(True)  # or leaving uid 0 would clear the permitted set
         os.setresuid(self.uid, self.uid, self.uid)
 
-        # Leaving uid 0 clears the effective and ambient sets, so fill them again. The securebits take SETPCAP.
+        # Leaving uid 0 has cleared the effective and ambient sets, so fill them again. SETUID is no longer needed, but
+        # locking the securebits still requires SETPCAP.
         set_capabilities({*capabilities, SETPCAP}, inheritable=capabilities)
         _set_ambient(capabilities)
         check_libc_result(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
 
-        set_capabilities(capabilities, inheritable=capabilities)
+        set_capabilities(capabilities, inheritable=capabilities)  # drops the extra SETPCAP
 
 
 def _limit_capabilities(capabilities: Collection[int]) -> None:
