@@ -97,18 +97,18 @@ def parse_legacy(table: LegacyTable) -> dict[str, list[Rule]]:
     entries, chain_names = _decode_entries(table)
 
     chains: dict[str, list[Rule]] = {}
-    rules: list[Rule] = []  # of the current chain
+    current_chain: list[Rule] = []
     for offset, header, matches, verdict in entries:
-        if offset in chain_names:
-            rules = []
-            chains[chain_names[offset]] = rules
+        if offset in chain_names:  # a new chain begins with this entry
+            current_chain = []
+            chains[chain_names[offset]] = current_chain
 
         conditions = " ".join([*_translate_header(header, table.version), *_translate_matches(matches)])
         if isinstance(verdict, int) and verdict in chain_names:  # the verdict is the offset of a chain
             action = "goto" if header.flags & _GOTO_FLAG[table.version] else "jump"
-            rules.append(Rule(conditions, action, target=chain_names[verdict]))
-        elif verdict in _ACTIONS:
-            rules.append(Rule(conditions, _ACTIONS[verdict]))
+            current_chain.append(Rule(conditions, action, target=chain_names[verdict]))
+        elif verdict in _ACTIONS:  # rules with other targets, such as LOG, are left out
+            current_chain.append(Rule(conditions, _ACTIONS[verdict]))
     return chains
 
 
@@ -118,7 +118,9 @@ def _decode_entries(table: LegacyTable) -> tuple[list[_Entry], dict[int, str]]:
     entries = []
     chain_names = dict(table.starts)
     for start, end in _locate_entries(table):
+        # An entry consists of a header, any number of matches, and one target.
         header = _Header(*layout.unpack_from(table.entries, start))
+        matches_start = start + layout.size
         target_start = start + header.target_at
         (target,) = _read_extensions(table.entries[target_start:end])
         target_name, _, target_data = target
@@ -126,7 +128,7 @@ def _decode_entries(table: LegacyTable) -> tuple[list[_Entry], dict[int, str]]:
             chain_names[end] = _decode(target_data)
             continue
 
-        matches = table.entries[start + layout.size : target_start]
+        matches = table.entries[matches_start:target_start]
         if target_name:
             verdict = target_name
         else:  # the standard target has no name, and holds a negative code or the offset to jump to

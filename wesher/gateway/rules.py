@@ -265,6 +265,7 @@ def _list_arriving_rules(
     family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
 ) -> Iterator[str]:
     """Yield the chain `arriving`: first the checks that every packet must pass, then those of its destination."""
+    # Drop packets from expired guests, abusive packets, and packets with a forged source address.
     yield from _list_expiry_rules(f"iifname {_quote(GUESTS_INTERFACE)} {family} saddr", forwarding.guests)
     if forwarding.guests:
         yield from _list_guest_screening_rules(family, forwarding)
@@ -272,13 +273,15 @@ def _list_arriving_rules(
         if get_family(overlay.net.version) == family:
             yield _make_rpf_rule(family, overlay.interface, str(overlay.net))
 
+    # Accept replies. Otherwise, the nodes may only reach this host and its subnets.
     yield "ct direction reply accept"
     for overlay in forwarding.overlays:
         yield from _list_node_rules(family, overlay)
 
-    queries = _match_queries(family, forwarding)
-    if queries:
-        yield f"{queries} accept"
+    # Accept the guests' DNS queries, protect the guests' network, and limit where the guests may connect.
+    dns_queries = _match_queries(family, forwarding)
+    if dns_queries:
+        yield f"{dns_queries} accept"
     if forwarding.guests_net:
         yield _make_guests_net_rule(family, forwarding)
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
@@ -387,12 +390,12 @@ def _list_outside_mesh_rules(family: str, forwarding: Forwarding, own_addresses:
     """
     tunnels = _format_tunnels(forwarding.guest_overlays)
     named_networks = {guest.address: _list_named_networks(guest, forwarding) for guest in forwarding.guests}
-    to_host_outside_tunnels = f"fib daddr type != local fib daddr oifname != {tunnels} "
+    to_host_outside_tunnels = f"fib daddr type != local fib daddr oifname != {tunnels}"
     yield _make_reach_rule(family, named_networks, to_host_outside_tunnels)
 
     own_addresses_in_overlay = _select_in_overlay_nets(family, own_addresses, forwarding.overlays)
     if own_addresses_in_overlay:
-        to_other_interface = f"{family} daddr {_format_set(own_addresses_in_overlay)} "
+        to_other_interface = f"{family} daddr {_format_set(own_addresses_in_overlay)}"
         yield _make_reach_rule(family, named_networks, to_other_interface)
 
 
@@ -496,19 +499,20 @@ def _make_exit_rule(forwarding: Forwarding) -> str:
 def _list_web_rules(forwarding: Forwarding, translated: Mapping[Address, Address]) -> Iterator[str]:
     """Yield the rules that let guests with an exit reach a website at this node's own public address.
 
-    Behind NAT, `translated` maps the public (outer) address to this host's own (inner) one. The guests' packets must
-    not go out to the outer address: some clouds drop them, and a router may answer with its own settings page. So we
-    translate it ourselves.
-
-    The translation can't be a DNAT here. The kernel only applies a connection's first DNAT, so ours would disable the
-    later one that publishes a container's port. Instead, the rule overwrites the packet's destination with the inner
-    address. If no container's DNAT follows, the chain `returning` adds one, so that the kernel translates the replies
-    back to the outer address.
+    If this host is behind NAT, `translated` maps each public (outer) address to this host's own (inner) one.
     """
     guests = [guest for guest in forwarding.guests if guest.has_exit]
     to_web = f"meta l4proto {{ tcp, udp }} th dport {_format_set(WEB_PORTS)}"
+
+    # Without NAT, the public address is one of this host's own.
     yield f"{_match_guests(guests)} {_match_public(forwarding)} {to_web} fib daddr type local accept"
 
+    # Behind NAT, the packets must not go out to the outer address: some clouds drop them, and a router may answer with
+    # its own settings page. So overwrite their destination with the inner address.
+    #
+    # A DNAT won't do here. The kernel only applies a connection's first DNAT, so ours would disable the later one that
+    # publishes a container's port. The replies do need a DNAT to get the outer address back, so the chain `returning`
+    # adds one if no container's has matched.
     for outer, inner in translated.items():
         redirected_guests = [guest for guest in guests if not _is_in_reach(outer, guest)]
         if redirected_guests:
@@ -539,20 +543,21 @@ def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
 def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
     """Return the rule that drops each guest's packets, unless they are for one of its networks in `reach`.
 
-    A `condition`, which ends with a space, limits the rule to the packets that match it.
-
-    The rule's set lists the allowed pairs of guest and network, rather than the forbidden ones, so that it fails
-    closed. Linux 6.1 activates a new table a moment before it fills this kind of set, and in that moment the rule drops
-    allowed packets too."""
+    A `condition` limits the rule to the packets that match it.
+    """
+    # List the allowed pairs of guest and network, not the forbidden ones. Linux 6.1 activates a new table a moment
+    # before it fills this kind of set. While the set is empty, the rule drops too much rather than too little.
     allowed_pairs = []
     for address, networks in reach.items():
         for network in _merge(networks):
             allowed_pairs.append(f"{address} . {network}")
 
-    match = f"iifname {_quote(GUESTS_INTERFACE)} {condition}"
+    rule = f"iifname {_quote(GUESTS_INTERFACE)}"
+    if condition:
+        rule += f" {condition}"
     if allowed_pairs:
-        match += f"{family} saddr . {family} daddr != {_format_set(allowed_pairs)} "
-    return f"{match}drop"
+        rule += f" {family} saddr . {family} daddr != {_format_set(allowed_pairs)}"
+    return f"{rule} drop"
 
 
 def _list_crossing_rules(
@@ -593,16 +598,18 @@ def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Ite
     """
     link = _quote(GUESTS_INTERFACE)
     tunnels = _format_tunnels(forwarding.overlays)
-    # Drop packets to expired guests. `arriving` only drops those from them, so this host could go on sending to them.
+    # `arriving` drops what an expired guest sends. Drop what it would receive too, even from this host.
     yield from _list_expiry_rules(f"oifname {link} ip daddr", guests)
 
     if guests:
         addresses = _format_addresses(guests)
-        # A guest may have been added by hand first, when its connections were masqueraded. Those that are still open
-        # would go on using this node's address, so drop them in both directions.
+        # Root may have added a guest by hand, and later moved it into the mesh file. The connections that the guest
+        # opened before the move are still masqueraded as this node, so drop them in both directions.
         for direction in ("iifname", "oifname"):
             yield f"{direction} {tunnels} ct status snat ct original ip saddr {addresses} drop"
+
         yield f"{_match_guests(guests)} oifname {_quote(forwarding.guests_mesh)} accept"
+
         # While the guests' link is down, packets for them would leave unencrypted through another interface.
         yield f"oifname != {link} ip daddr {addresses} drop"
 

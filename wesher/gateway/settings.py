@@ -31,8 +31,8 @@ def read_forwarding(
 ) -> Forwarding:
     """Return the configured subnets and guests.
 
-    `interface` and `routes` override the files. The mesh of `interface` is included even if no file describes it, and
-    `routes` replace its configured ones. Without `interface`, they replace those of wesher.service.
+    interface   a mesh to include even if no settings file describes it
+    routes      replace the configured subnets of that mesh, or of wesher.service if `interface` is None
 
     Raises UserError if a file is invalid or can't be read; see `read_overlays` for `mistakes`.
     """
@@ -41,11 +41,11 @@ def read_forwarding(
     overlays = {overlay.interface: overlay for overlay in configured}
 
     if interface is not None or routes is not None:
-        interface = interface or main_interface
-        if interface not in overlays:  # no settings file describes it, so assume the main mesh's overlay net
-            overlays[interface] = Overlay(interface, overlays[main_interface].net)
+        chosen_interface = interface or main_interface
+        if chosen_interface not in overlays:  # no settings file describes it, so assume the main mesh's overlay net
+            overlays[chosen_interface] = Overlay(chosen_interface, overlays[main_interface].net)
         if routes is not None:
-            overlays[interface] = overlays[interface]._replace(subnets=_get_subnets(routes))
+            overlays[chosen_interface] = overlays[chosen_interface]._replace(subnets=_get_subnets(routes))
 
     try:
         plan = _read_guests_into_plan(list(overlays.values()), mistakes)
@@ -55,11 +55,12 @@ def read_forwarding(
 
 
 def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | None) -> Forwarding:
-    """Return the plan for these meshes and for the guests in the guests' file. Raises ValueError if that is damaged."""
+    """Return the plan for `overlays` and the guests in GUESTS_FILE. Raises ValueError if that file is damaged."""
     text = _read_file(GUESTS_FILE)
     guests = read_guests(text)
     name_server_address = None
-    if any(guest.names for guest in guests):
+    needs_name_server = any(guest.names for guest in guests)
+    if needs_name_server:
         name_server_address = read_link(text).address.ip
 
     guests_net = None
@@ -69,7 +70,8 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
         managing_overlay = _read_overlay(Instance.of_unit(claim.unit), mistakes)
         guests_mesh = managing_overlay.interface
         is_listed = any(overlay.interface == guests_mesh for overlay in overlays)
-        if not is_listed:  # its service may be disabled, so add the mesh for the guests, but forward to no subnets
+        if not is_listed:
+            # The mesh's service may be disabled. The guests' rules still need the mesh, so add it without its subnets.
             overlays = [*overlays, managing_overlay._replace(subnets=())]
         guests_net = read_link(text).address.network
     else:
@@ -129,12 +131,11 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
 def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overlay:
     """Return the mesh that the instance's settings describe. Raises UserError if they are invalid.
 
-    A caller that runs as root can pass the list `mistakes` to collect that error instead. It then gets the mesh from
-    the saved plan. If the plan lacks the mesh, it gets one with the default overlay net and no subnets.
+    If `mistakes` is a list and this process is root, append the error to the list instead, and return a substitute.
     """
     settings = instance.read_settings()
     defaults = Settings({})
-    interface = instance.name or defaults.parse("interface")  # in case the setting is invalid
+    interface = instance.name or defaults.parse("interface")  # a guess, which stays if --interface is invalid
     rules = _parse_rules(settings.get_text("allow"))
     try:
         interface = settings.parse("interface")
@@ -144,15 +145,17 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
     except ValueError as error:
         mistake = UserError(f"the settings in {instance.settings_file} are invalid: {error}")
 
+    # The settings are invalid.
     if mistakes is None or os.geteuid() != 0:
         raise mistake
     mistakes.append(mistake)
 
+    # Substitute the mesh as it was last saved, or else one with the default overlay net and no subnets.
     saved_plan = read_plan() or Forwarding()
     for overlay in saved_plan.overlays:
         if overlay.interface == interface:
             return overlay
-    return Overlay(interface, defaults.parse("overlay-net"), (), rules)
+    return Overlay(interface, defaults.parse("overlay-net"), subnets=(), access_rules=rules)
 
 
 def _is_in_use(instance: Instance) -> bool:

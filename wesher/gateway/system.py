@@ -174,18 +174,18 @@ def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, cl
 
 
 def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, closed_interfaces: set[str]) -> bool:
-    """Undo `_enable`, unless other programs may have come to rely on forwarding. Return True in that case.
+    """Undo `_enable` and return False, or leave forwarding on for other programs and return True.
 
-    An interface that has appeared since wesher turned forwarding on may belong to a container engine. If there is one,
-    forwarding is left on, and the table goes on blocking the `closed_interfaces`.
+    `closed_interfaces` are those on which `_enable` has blocked forwarding for other hosts.
     """
     interfaces = _list_interfaces(version)
-    # If forwarding had been on already, wesher would not have closed any interfaces.
+    # `_enable` only starts closing interfaces when it finds forwarding off.
     was_turned_on_by_wesher = bool(closed_interfaces)
     if was_turned_on_by_wesher:
         known_interfaces = closed_interfaces | forwarding.list_interfaces()
         new_interfaces = interfaces - known_interfaces
         if new_interfaces:
+            # A container engine may have created them, and rely on forwarding. Keep the old interfaces closed.
             tables.load(version, build_table(version, forwarding, closed_interfaces, exits={}))
             return True
         _set_forwarding(version, 0)

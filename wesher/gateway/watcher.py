@@ -79,21 +79,20 @@ def watch() -> None:
 
 
 def _follow_plan(keeper: _Keeper | None) -> _Keeper | None:
-    """Return the object that maintains the latest plan, or None if there is no plan. The caller holds the lock.
+    """Return a `_Keeper` for the latest plan, reusing `keeper` if it is up to date, or None if there is no plan.
 
-    That is still `keeper`, unless `wesher gateway` has written a new plan, or a running helper's access rules differ
-    from those in the plan. In the second case, the plan is first rewritten with the helper's rules.
+    The saved plan is rewritten if a running helper has other access rules. The caller holds the lock.
     """
     stamp = state.read_plan_stamp()
     if stamp is None:
         return None
-    if keeper is None or keeper.stamp != stamp:
+    if keeper is None or keeper.stamp != stamp:  # a fresh start, or `wesher gateway` has written a new plan
         keeper = _Keeper(state.read_plan() or Forwarding(), stamp)
 
-    plan = adopt_running_rules(keeper.plan)
-    if plan != keeper.plan:
-        state.write_plan(plan)
-        keeper = _Keeper(plan, state.read_plan_stamp())
+    plan_with_running_rules = adopt_running_rules(keeper.plan)
+    if plan_with_running_rules != keeper.plan:
+        state.write_plan(plan_with_running_rules)
+        return _Keeper(plan_with_running_rules, state.read_plan_stamp())
     return keeper
 
 

@@ -66,14 +66,15 @@ def _replace_host_only_addresses(
 
     may_be_from_hosts_file = response.has_alias or sources.is_local_name(query.name)
     if not may_be_from_hosts_file:
-        # The resolver may be blocking the name on purpose, so don't ask another server. Drop the loopback and
-        # link-local addresses, but keep this host's private ones by declaring none of them unreachable.
+        # The address comes from DNS, perhaps to block the name on purpose, so don't ask another server. Only remove
+        # loopback and link-local addresses; this host's private ones stay.
         return _encode_usable_addresses(query, response, unreachable=())
 
     def is_usable(candidate: Response) -> bool:
         return _is_success(candidate) and not _has_host_only_address(candidate, unreachable)
 
-    # /etc/hosts is only true on this host, so ask again, starting with the servers that the resolvers forward to.
+    # The address may come from /etc/hosts, which is only true on this host. Ask again, starting with the servers that
+    # the resolvers forward to. If none has a usable answer, remove the host-only addresses from the first response.
     servers = list(dict.fromkeys([*files.read_upstreams(), *resolvers]))
     second_response = ask_in_turn(query, message, kind, servers, is_usable)
     if second_response is not None and is_usable(second_response):

@@ -94,10 +94,11 @@ def _listen(address: Address, kind: socket.SocketKind) -> socket.socket:
     listener = socket.socket(FAMILY[address.version], kind | socket.SOCK_NONBLOCK)
     try:
         listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
+        is_tcp = kind == socket.SOCK_STREAM
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)  # with UDP, it would share the port
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         listener.bind((str(address), NAMES_PORT))
-        if kind == socket.SOCK_STREAM:
+        if is_tcp:
             listener.listen()
     except OSError as error:
         listener.close()
