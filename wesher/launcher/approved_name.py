@@ -84,14 +84,16 @@ def _choose_name(
 def _ask_reader(
     key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, token_names: Collection[str]
 ) -> str:
-    """Return the name that the state file's certificate gives this node. If this process is root, the file is parsed
-    by a *reader*, a child process without privileges.
+    """Look up this node's certificate in the state file, and return one of three answers:
 
-    An owner's certificate may have any name, but a token's must have one of `token_names`. Return _NO_CERTIFICATE if no
-    statement in the file mentions the node's key, and _CANNOT_TELL in every other case, including errors.
+    the name in it    if an owner has signed it, or if a token has and the name is one of `token_names`
+    _NO_CERTIFICATE   if no statement in the file mentions the node's key
+    _CANNOT_TELL      in every other case, including errors
+
+    Root doesn't parse the file itself: `find_name` runs in a *reader*, a child process without privileges.
     """
-    # When the reader calls `read_files`, root's process runs `_read_files` and sends back the result. If root read the
-    # files before the fork instead, the private node key would be in the memory that the reader inherits.
+    # The reader must not inherit the private node key in its memory, so root reads the files after the fork. When the
+    # reader calls `read_files`, root's process runs `_read_files`, and sends back the public key and the state.
     read_files = delegate(_read_files, key_dir, interface, state_file)
 
     def find_name() -> str:

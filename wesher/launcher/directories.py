@@ -97,17 +97,16 @@ def has_permission(info: os.stat_result, user: Credentials, bits: int) -> bool:
 def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: bool = False) -> bool:
     """Create the state directory if necessary, and make the agent the owner of it and of the state file.
 
-    If the state file is missing, the Go wesher 0.2.6's is handed over instead, if there is one. Return whether the
-    directory exists, which it always does unless this is a dry run. Raises LaunchError.
-
-    A state file that belongs to root is refused unless root owns the directory too. A hostile agent that owns the
-    directory could replace the state file with a hard link to any of root's files, and so become that file's owner.
+    Return True, unless this is a dry run and the directory doesn't exist. Raises LaunchError if the directory or the
+    file can't be given to the agent, or if that wouldn't be safe.
     """
-    with nullcontext() if dry_run else _act_as_directory_owner(directory, agent):
+    as_directory_owner = nullcontext() if dry_run else _act_as_directory_owner(directory, agent)
+    with as_directory_owner:
         fd = _create_and_open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
         if fd is None:
             return False
 
+        # Hand over the first of these that exists: our state file, or that of the Go wesher 0.2.6.
         for path in (file, f"{directory}/{_LEGACY_FILE_NAME}"):
             file_fd = _open_state_file(fd, path, agent)
             if file_fd is not None:
@@ -149,6 +148,8 @@ def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | 
     if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
         raise LaunchError(f"state file {path} is not a regular file, or has hard links; replace it with a copy")
 
+    # Accept root's file only in root's directory. In the agent's directory, a hostile agent could replace the state
+    # file with a hard link to any of root's files. We would then make the agent that file's owner.
     allowed_owners = (agent.uid, 0) if is_in_roots_directory else (agent.uid,)
     if info.st_uid not in allowed_owners:
         raise LaunchError(

@@ -82,9 +82,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
 
     try:
         pinned = build_pinned(_choose_node_name(options), options)
-        cluster_port = environment.get("WESHER_CLUSTER_PORT", "") if pinned.allow else ""
-        if cluster_port:  # the access rules keep this port open, so it must be valid
-            parse_port(cluster_port)
+        allowed_cluster_port = _read_allowed_cluster_port(pinned, environment)
     except ValueError as error:
         parser.error(str(error))
 
@@ -107,7 +105,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         log_level=options.log_level,
         log_format=options.log_format,
         guests=options.guests,
-        allowed_cluster_port=cluster_port,
+        allowed_cluster_port=allowed_cluster_port,
         port_contacts=tuple(contact for contact in contacts if contact.port),
     )
 
@@ -137,6 +135,17 @@ class _Parser(argparse.ArgumentParser):
         """Print only one line, unlike argparse, and exit with status 2."""
         messages.error(printable(message))
         sys.exit(2)
+
+
+def _read_allowed_cluster_port(pinned: Pinned, environment: Mapping[str, str]) -> str:
+    """Return WESHER_CLUSTER_PORT, which the access rules keep open, or "" if it is unset or there are no rules. Raises
+    ValueError if the rules need it, but it isn't a port."""
+    if not pinned.allow:
+        return ""
+    cluster_port = environment.get("WESHER_CLUSTER_PORT", "")
+    if cluster_port:
+        parse_port(cluster_port)  # only to validate it
+    return cluster_port
 
 
 def _add_option(

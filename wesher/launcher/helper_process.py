@@ -123,14 +123,18 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     if config.link.uapi is None:  # there is no wireguard-go
         kernel_wireguard = open_generic_netlink()
     inheritance = take_inheritance(routing, kernel_wireguard, config.pinned, config.link)  # from the last helper
+
+    # Remove the guests' names from the access rules, so that a node gains nothing by taking a guest's name.
     pinned_without_guests = replace(config.pinned, allow=leave_out_guests(config.pinned.allow, config.guests))
     netfilter = _update_access_rules(config, pinned_without_guests, inheritance)
 
+    # The helper configures WireGuard through wireguard-go's socket, or else through the kernel's netlink.
+    wireguard_fd = _get_fileno(config.link.uapi) if kernel_wireguard is None else kernel_wireguard.socket.detach()
     optional_fds = {
         "netfilter": _get_fileno(netfilter),
         "routing": routing.socket.detach(),
         "changes": changes.detach(),
-        "wireguard": _get_fileno(config.link.uapi) if kernel_wireguard is None else kernel_wireguard.socket.detach(),
+        "wireguard": wireguard_fd,
         "agent": _get_fileno(config.agent_connection),
         "listener": _get_fileno(config.listener),
         **_open_helper_files(config, hosts_fd, blocked_fd),
@@ -163,15 +167,15 @@ def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: i
     if hosts_fd is not None:
         disable_lines_outside(pinned, hosts_fd)  # those whose address is no longer in --overlay-net
 
-    # Remove the blocking routes of earlier settings, and keep those within the present --overlay-net and
-    # --accept-routes. The helper only looks within these networks, so it would never remove the others.
+    # An earlier run may have blocked addresses outside the present --overlay-net and --accept-routes. The helper never
+    # looks outside these networks, so unblock such addresses here.
     unblock_addresses(routing, pinned.interface, kept=pinned)
     remove_former_subnets(routing, pinned, config.link.index)
 
     attach_loop_filter(routing, pinned, config.link.index)
     blocked_fd = restore_blocks_and_open_record(routing, pinned, config.key_dir, config.user)
 
-    # The Go wesher's lines in the hosts file don't name their mesh. They are surely ours only if there is no other.
+    # The Go wesher's lines in the hosts file don't name their mesh. So remove them only if ours is the only mesh.
     has_other_mesh = any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
     if hosts_fd is not None and not has_other_mesh:
         _remove_go_wesher_names(hosts_fd, pinned.hosts_file)

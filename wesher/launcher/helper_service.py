@@ -79,13 +79,12 @@ def main() -> NoReturn:
 def launch_helper(arguments: HelperArguments) -> NoReturn:
     """Check this host, open the socket for agents, set up the link, and exec the helper.
 
-    The service manager may have opened the socket and the hosts file already. If not, they are opened after the checks,
-    so that a refused start leaves nothing behind. Raises LaunchError, NoSandbox or OSError.
+    Raises LaunchError, NoSandbox or OSError.
     """
     pinned = arguments.pinned
     _reset_process_and_check_host(arguments)
     agent, user = _resolve_agent_and_helper_users(arguments)
-    listener, hosts_fd, netfilter = _take_inherited_fds()
+    listener, hosts_fd, netfilter = _take_inherited_fds()  # each is None unless a service manager has passed it
     has_service_manager = listener is not None  # only a service manager passes us a socket
 
     # The unit may have given us CAP_DAC_OVERRIDE just for opening the hosts file. In that case, open the file before
@@ -94,7 +93,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     if opens_hosts_file_early:
         if hosts_fd is None:
             hosts_fd = _open_hosts_file(pinned)
-        user.assume([NET_ADMIN])
+        user.assume([NET_ADMIN])  # drops every other capability
 
     if not has_service_manager:
         _check_start_without_service_manager(arguments)
@@ -106,6 +105,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             log.warning("%s", warning)
         wireguard, node_keys = _reuse_or_delete_link(arguments, preflight, user, uapi)
 
+        # The checks have passed. Open what is still missing only now, so that a refused start leaves nothing behind.
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
         if hosts_fd is None and not opens_hosts_file_early:

@@ -132,8 +132,8 @@ def read_node_key(path: str, helper: Credentials) -> bytes | None:
     process or the user `helper` can't read it."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
-            read_permission = stat.S_IROTH  # `has_permission` shifts this bit if `helper` is the owner or in the group
-            can_helper_read = has_permission(os.fstat(file.fileno()), helper, read_permission)
+            # S_IROTH stands for reading, whether `helper` may do so as the owner, in the group or as anybody else.
+            can_helper_read = has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH)
             if not can_helper_read:
                 raise PermissionError(EACCES, os.strerror(EACCES))
             return _parse_private_key(file.read(100))

@@ -127,9 +127,10 @@ def launch(plan: LaunchPlan) -> NoReturn:
 
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     egress, table_fds = _confine_agent(plan)
-    # The log process holds these file descriptors until it exits. The kernel then closes them, the last one first.
-    # Closing `kill_pipe_reader` kills the agent, and closing `table_fds` removes the egress table that confines the
-    # agent. So the pipe must be the last argument, or the agent would briefly run unconfined.
+    # The log process keeps two things open until it exits:
+    # - `table_fds`; when they close, the kernel removes the egress table, which confines the agent
+    # - `kill_pipe_reader`; when it closes, the kernel kills the agent
+    # The agent must die before the table goes. The kernel closes them in reverse order, so the pipe is passed last.
     log_fd = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
 
     block_signals()  # from here on, a signal must not kill us and leave the link behind
@@ -182,10 +183,10 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     _reset_process_and_check_host(plan, (plan.agent_user,))
     sockets = _open_and_store_sockets(plan)
 
-    deadline = time.monotonic()
+    deadline = time.monotonic()  # by default, don't wait for the helper
     if is_in_container():  # containers start in any order, so the helper may not be up yet
         deadline += HELPER_START_TIMEOUT_S
-    # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
+    # For now, only check that the socket exists, so that a wrong path is caught before anything is created.
     _await_helper(os.stat, helper_socket, deadline)
 
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
@@ -197,10 +198,10 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     plan.agent_user.assume()
     _limit_agent_resources(plan)
 
-    # Connect only now, because the helper checks our uid. `install_fds` has moved the socket to HELPER_FD.
+    # Connect now that we have the agent's uid, which the helper checks. `install_fds` moved the socket to HELPER_FD.
     connection = socket.socket(fileno=HELPER_FD)
     _await_helper(connection.connect, helper_socket, deadline)
-    connection.detach()
+    connection.detach()  # it stays open for the agent
 
     block_signals()
     exec_python_module(AGENT_MODULE, environment)

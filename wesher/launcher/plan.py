@@ -65,7 +65,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
 
     is_service = options.has_separate_helper and "NOTIFY_SOCKET" in os.environ
     if is_service:
-        # If no address appears in time, the agent starts on loopback, and is given the error message.
+        # If no address appears in time, the agent starts on loopback, and `no_address_error` tells it why.
         bind_address, no_address_error = _await_bind_address(options)
     else:
         bind_address = choose_bind_address(options)
@@ -84,13 +84,15 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         stops_before_helper=is_service and not is_in_container(),
     )
 
-    # The launcher calls this later, as the agent's user. With --metrics, it is wrapped to open that socket too.
-    open_sockets = partial(open_gossip_sockets, bind_address.bind, options.cluster_port)
+    # No socket is opened yet. The launcher calls `open_sockets` later, as the agent's user.
+    open_gossip = partial(open_gossip_sockets, bind_address.bind, options.cluster_port)
     metrics = options.metrics
     has_address = not no_address_error
     if metrics is not None and has_address:
         config = replace(config, has_metrics_for_overlay=is_for_overlay(metrics, pinned.overlay_net))
-        open_sockets = partial(open_with_metrics, open_sockets, metrics, pinned.overlay_net)
+        open_sockets = partial(open_with_metrics, open_gossip, metrics, pinned.overlay_net)
+    else:
+        open_sockets = open_gossip
 
     return LaunchPlan(
         pinned=pinned,
@@ -222,7 +224,7 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
     bind_addr = options.bind_addr
     is_specific = bind_addr is not None and not bind_addr.is_unspecified
     try:
-        # The "guests" here are this host's containers and virtual machines.
+        # These are the interfaces of this host's containers and virtual machines, not those of the mesh's guests.
         guest_interfaces = {} if is_specific else find_guest_interfaces()
     except OSError as error:
         raise LaunchError(
@@ -234,11 +236,12 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
     try:
         chosen = select_bind_address(bind_addr, options.bind_iface, host_addresses, find_default_route_sources())
     except NoAddress as error:
-        can_do_without = options.advertise_addr is not None and options.bind_iface is None
-        if not can_do_without:
+        # With --advertise-addr, we can bind the wildcard instead, unless --bind-iface demands an interface's address.
+        can_bind_wildcard = options.advertise_addr is not None and options.bind_iface is None
+        if not can_bind_wildcard:
             raise LaunchError(str(error)) from None
         wildcard = IPv4Address(0)
-        chosen = BindAddress(bind=bind_addr or wildcard, advertised=b"")  # filled in from --advertise-addr below
+        chosen = BindAddress(bind=bind_addr or wildcard, advertised=b"")  # `advertised` is filled in below
 
     if options.advertise_addr is not None:
         chosen = replace(chosen, advertised=options.advertise_addr.packed, why="from --advertise-addr")

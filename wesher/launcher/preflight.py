@@ -62,15 +62,17 @@ class Preflight:
             if link is None:
                 return False
 
-            # A TUN link disappears with its process, so it can't be a leftover of ours.
-            if not in_kernel or link.kind == links.TUN:
+            # Only the kernel's links outlive a run. A TUN link disappears with its process, so it is still in use.
+            may_be_leftover = in_kernel and link.kind != links.TUN
+            if not may_be_leftover:
                 cause = FileExistsError(errno.EEXIST, name)  # `wesher check` looks at the cause
                 raise wireguard_go.make_taken_error(name) from cause
             try:
-                # This raises an error if the link is another program's.
-                return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
+                # If the link is another program's, this raises FileExistsError, which becomes a LaunchError.
+                stale_link = links.find_stale_link(self.routing, name, self.is_stale_without_alias)
             except PermissionError:
                 raise LaunchError(f"interface {name} already exists; use sudo to see whether it is wesher's") from None
+            return stale_link is not None
 
     def predict_helper_link_kind(self, wireguard_mode: str) -> str | None:
         """Return the kind of link that a separate helper would use: TUN for a wireguard-go that is already running, or

@@ -262,37 +262,40 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     is_udp = nft.match_protocol(IPPROTO_UDP)
     loopback = ip_network(LOOPBACK)
     destinations = egress.other_destinations
-    local = [destination for destination in destinations if _may_be_on_this_host(destination)]
-    remote = [destination for destination in destinations if destination not in local]
+    local_destinations = [destination for destination in destinations if _may_be_on_this_host(destination)]
+    remote_destinations = [destination for destination in destinations if destination not in local_destinations]
 
-    # What the agent may reach even on this host.
-    opens_no_connection = nft.match_other_tcp_flags(mask=_TCP_SYN | _TCP_ACK, flags=_TCP_SYN)  # all but a bare SYN
+    # Permit every TCP packet except a bare SYN, so that the rules below only decide about new connections and UDP.
+    opens_no_connection = nft.match_other_tcp_flags(mask=_TCP_SYN | _TCP_ACK, flags=_TCP_SYN)
     yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
 
-    # A *carrier* is a socket of the agent that passes relayed packets to WireGuard on loopback. This rule has no
-    # verdict: it records the carrier as a caller, so that WireGuard can answer it.
+    # The agent passes relayed packets to WireGuard on loopback. Record the sending socket as a caller, so that
+    # WireGuard can answer. This rule has no verdict.
     yield _record_carrier(egress)
 
+    # Permit what the agent may reach even on this host.
     for port in (egress.cluster_port, DNS_PORT):
         yield nft.match_field(nft.DESTINATION_PORT, port) + permit
     for port in (egress.wireguard_port, DISCARD_PORT):
         yield _match_udp_port(port) + permit
-    for destination in (*local, *_list_resolvers()):
+    for destination in (*local_destinations, *_list_resolvers()):
         yield _match_destination(destination) + permit
     yield _match_network(loopback) + is_udp + _match_caller(loopback) + permit
 
-    # Refuse the rest of this host, broadcasts and metadata services. Then permit UDP to the remaining callers.
-    # This host is matched by interface, because with IP_PKTINFO the agent can send to any address through loopback.
+    # Refuse the rest of this host, broadcasts and metadata services. This host is matched by interface, because with
+    # IP_PKTINFO the agent can send to any address through loopback.
     yield nft.match_output("lo") + refuse
     yield nft.match_unless_unicast() + refuse
     for network in METADATA_SERVICES:
         yield _match_network(network) + refuse
+
+    # Permit UDP to callers on other hosts.
     for family in _FAMILIES:
         yield nft.match_family(family) + is_udp + _match_caller(family) + permit
 
     # Refuse whatever else goes into a tunnel. Outside the tunnels, permit the contacts and the ports that NAT uses.
     yield nft.match_output(egress.interface) + refuse
-    for destination in remote:
+    for destination in remote_destinations:
         yield _match_destination(destination) + permit
     yield nft.match_ports(IPPROTO_UDP, MIN_NAT_PORT, _LAST_PORT) + permit
 
@@ -309,16 +312,16 @@ def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
 
     Connection tracking could recognise such answers too, but turning it on would change how the whole host behaves
     under load.
-
-    Packets for WireGuard don't count if they arrive on loopback or through the tunnel. A hostile agent could make
-    WireGuard send a packet to a service on this host or in the mesh. If the service answered, it would become a caller,
-    and the agent could then send to it directly.
     """
-    usual_ports = egress.cluster_port, egress.wireguard_port
-    is_from_unusual_port = b"".join(
-        nft.match_field(nft.SOURCE_PORT, port, Comparison.NOT_EQUAL) for port in usual_ports
-    )
-    is_from_outside = b"".join(nft.match_input(name, Comparison.NOT_EQUAL) for name in ("lo", egress.interface))
+    is_from_unusual_port = nft.match_field(nft.SOURCE_PORT, egress.cluster_port, Comparison.NOT_EQUAL)
+    is_from_unusual_port += nft.match_field(nft.SOURCE_PORT, egress.wireguard_port, Comparison.NOT_EQUAL)
+
+    # Packets for WireGuard must come from outside this host and the mesh. A hostile agent could make WireGuard send a
+    # packet to a service on this host or in the mesh. The service's answer would make the service a caller, and the
+    # agent could then send to it directly.
+    is_from_outside = nft.match_input("lo", Comparison.NOT_EQUAL)
+    is_from_outside += nft.match_input(egress.interface, Comparison.NOT_EQUAL)
+
     is_from_low_port = nft.match_protocol(IPPROTO_UDP)
     is_from_low_port += nft.match_field(nft.SOURCE_PORT, MIN_NAT_PORT - 1, Comparison.AT_MOST)
 
