@@ -128,6 +128,11 @@ class Rollout:
         """The nodes that differ from the file, and can change their own settings."""
         return [name for name, plan in self.plans.items() if plan.answer.digest is not None]
 
+    @property
+    def _is_guest_edit(self) -> bool:
+        """Whether this rollout is for a command that edits some guests, rather than for the whole file."""
+        return bool(self.edited_guests)
+
     def plan(self, chosen: Collection[str]) -> None:
         """Work out what the file would change on the `chosen` nodes, and show any warnings about that.
 
@@ -138,7 +143,7 @@ class Rollout:
         history = GuestHistory.pool(self.facts, self.project.list_revoked_guests(self.file.inventory))
         node_names = self.names
         names_and_tokens = node_names + list_tokens(self.nodes.values(), self.file.inventory)
-        if not self.edited_guests:  # a command that only edits guests skips this check
+        if not self._is_guest_edit:
             self._check_assertions(names_and_tokens, history)
 
         self.guard = LockoutGuard.observe(self.session, self.file.inventory, self.facts, self.cut_off)
@@ -150,9 +155,11 @@ class Rollout:
         self.members = check_members(self.session, self.file, self.facts, self.selection)
 
         non_relays = self._list_non_relays(node_names)
-        plans = self.session.each("planning", partial(self._ask_for_plan, non_relays=non_relays), chosen)
-        self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
-        self._show_warnings(plans, names_and_tokens)
+        ask_for_plan = partial(self._ask_for_plan, non_relays=non_relays)
+        all_plans = self.session.each("planning", ask_for_plan, chosen)
+        self.plans = {name: plan for name, plan in all_plans.items() if plan.update.changes}
+
+        self._show_warnings(all_plans, names_and_tokens)
         self._show_container_variables()
 
     def _gather_facts(self) -> None:
@@ -295,9 +302,11 @@ class Rollout:
         except (KeyError, ValueError):  # an unknown setting, or a value that doesn't parse
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
         except HostError as error:
-            # If the node isn't in the mesh at all, as after a rebuild, say that instead of why it has refused.
-            is_outsider = self.file.inventory.owners and not facts.is_member
-            if is_outsider and not isinstance(error, Unreachable):
+            if isinstance(error, Unreachable):
+                raise
+            # The settings were refused. If the node isn't in the mesh at all, as after a rebuild, report that instead.
+            mesh_requires_approval = bool(self.file.inventory.owners)
+            if mesh_requires_approval and not facts.is_member:
                 raise HostError(f"it is not in the mesh; run: wesher-owner add {host.name}") from None
             raise
         return NodePlan(request, answer, update)
@@ -316,9 +325,10 @@ class Rollout:
         )
 
     def prepare(self) -> None:
-        """Log in, plan for the chosen nodes that can be reached, and collect the `obstacles` to carrying that out.
+        """Log in, plan for the chosen nodes that we reach, and add to `obstacles` whatever forbids the change.
 
-        Raises CommandError if an assertion matches no node, or if editing guests would cut off another one.
+        Also warn of nodes that the file omits. Raises CommandError if an assertion in the file matches no node, or if
+        editing some guests would cut off another guest.
         """
         inventory = self.file.inventory
         reached = self._log_in()
@@ -327,9 +337,12 @@ class Rollout:
         failed = [name for name in reached if name in self.session.failures]
         if failed:
             self.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
-        if not self.may_fall_back:  # in an all-or-nothing change, a node that can't get its guest-key is an obstacle
-            self.obstacles += self.serving.describe_waiting()
-        if self.edited_guests:
+
+        is_all_or_nothing = not self.may_fall_back
+        if is_all_or_nothing:
+            missing_key_errors = self.serving.describe_waiting()  # one for each node that can't get its guest-key
+            self.obstacles += missing_key_errors
+        if self._is_guest_edit:
             self.serving.refuse_to_cut_off_others(self.edited_guests)
 
         unlisted = census.list_unlisted(self.nodes.values(), inventory)
@@ -374,15 +387,18 @@ class Rollout:
         return not self.serving.plans
 
     def confirm(self, may_open: Collection[str], *, yes: bool, is_agreed: bool = False) -> list[str]:
-        """Show the plan and ask, unless it `is_agreed` already. Return the nodes whose filtering it turns off.
+        """Show the plan, and have the user confirm it. Return the nodes whose filtering the plan turns off.
 
-        `may_open` are the nodes named in --open. Raises CommandError if the user declines. If the plan can't be carried
-        out, this offers to do the part that takes access away, and raises CommandError after that.
+        `may_open` are the nodes named in --open, and `yes` is --yes. Pass `is_agreed` if the user has already confirmed
+        the change in an earlier question.
+
+        Raises CommandError if the user declines, or if there are `obstacles`. In the second case, we may first offer
+        to apply just the parts of the file that take access away.
         """
         opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
-        self._check_opening(opened, may_open, yes=yes)  # adds an obstacle if the user has no way to agree to that
+        self._add_obstacle_to_opening(opened, may_open, yes=yes)
         if self.obstacles:
-            self._close_instead(CommandError(self.obstacles[0]), yes=yes)
+            self._offer_fallback_and_raise(CommandError(self.obstacles[0]), yes=yes)
 
         changing = self._list_changing()
         if changing and not is_agreed:
@@ -393,10 +409,10 @@ class Rollout:
         effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
         return opened
 
-    def _check_opening(self, opened: Sequence[str], may_open: Collection[str], *, yes: bool) -> None:
+    def _add_obstacle_to_opening(self, opened: Sequence[str], may_open: Collection[str], *, yes: bool) -> None:
         """Add an obstacle if the plan turns off the filtering of the `opened` nodes, and the user can't agree to that:
         because the command is only about guests, or because --open is missing and no question will be asked."""
-        if opened and self.edited_guests:
+        if opened and self._is_guest_edit:
             self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
             return
 
@@ -408,32 +424,34 @@ class Rollout:
                 f"this would turn off the filtering of {', '.join(unconfirmed)}; if you want that, pass {option}"
             )
 
-    def _close_instead(self, error: CommandError, *, yes: bool) -> NoReturn:
-        """Raise the `error`, but first offer to apply only those parts of the file that take access away.
+    def _offer_fallback_and_raise(self, error: CommandError, *, yes: bool) -> NoReturn:
+        """Offer to apply just the parts of the file that take access away, if this rollout `may_fall_back`.
 
-        There are two such parts: `closing` tightens the nodes' settings, and `withdrawal` takes rights from guests.
+        Whatever the user answers, raise the `error` in the end, with a note of what was changed.
         """
         if not self.may_fall_back:
             error.add_note("Nothing was changed.")
             raise error
 
-        closing = self._plan_closing()
-        withdrawal = self.serving.describe_withdrawal()
-        if closing.updates or withdrawal.rows:
+        closing = self._plan_closing()  # the stricter settings for the nodes
+        guest_table = self.serving.describe_withdrawal()  # the rights that guests would lose
+        takes_access_away = bool(closing.updates or guest_table.rows)
+        if takes_access_away:
             settings = effects.describe_changes(closing.updates, self.file, self.names)
             preface = "The whole file cannot be applied, for the reason given at the end, but this takes access away:"
             try:
                 terminal.confirm(
-                    "Do only this?", preface, *settings, withdrawal, is_given=yes, no="nothing was changed"
+                    "Do only this?", preface, *settings, guest_table, is_given=yes, no="nothing was changed"
                 )
             except CommandError as refusal:
                 error.add_note(str(refusal))
                 raise error from None
-        else:  # there is nothing to take away, but `_close` still reports what may be open
+        else:
             error.add_note("Nothing was changed.")
 
-        withdrawn = self.serving.withdraw()
-        self._close(error, closing, withdrawn)
+        # Go on even with nothing to take away, because the last step also reports which nodes may still allow too much.
+        withdrawn_nodes = self.serving.withdraw()
+        self._close_and_raise(error, closing, withdrawn_nodes)
 
     def _plan_closing(self) -> Closing:
         """Plan how to take access away on the chosen nodes that haven't got their new settings."""
@@ -442,7 +460,7 @@ class Rollout:
         closing.plan(self.facts[name] for name in pending)
         return closing
 
-    def _close(self, error: CommandError, closing: Closing, withdrawn: Sequence[str]) -> NoReturn:
+    def _close_and_raise(self, error: CommandError, closing: Closing, withdrawn: Sequence[str]) -> NoReturn:
         """Carry out the `closing`, and raise the `error` with a note of where access has been taken away and where
         something may still be open. `withdrawn` are the nodes that have done so for their guests already."""
         closed = [*withdrawn, *closing.carry_out()]
@@ -461,26 +479,30 @@ class Rollout:
     def carry_out(self, opened: Collection[str]) -> None:
         """Make the planned change, which may turn off the filtering of the `opened` nodes.
 
-        There are three phases: guests lose their old rights, the nodes' settings change, and guests gain their new
-        rights. Raises CommandError if the change has to stop. Before raising, a rollout that `may_fall_back` still
-        takes access away on the nodes that haven't got their new settings.
+        Raises CommandError if the change has to stop.
         """
-        self.serving.obtain_keys()
-        self.serving.record()  # the nodes note the file's guests, and any revocations that they have missed
-        withdrawn = self.serving.withdraw()  # the nodes that have taken rights away from their guests
+        self.serving.obtain_keys()  # the private guest-keys that serving nodes lack
+        self.serving.record()  # have the nodes save the file's guests, and any revocations that they have missed
 
+        # First, the guests lose the rights that the file no longer gives them.
+        withdrawn_nodes = self.serving.withdraw()
+
+        # Second, the nodes get their new settings. If that fails, we may still apply the part that takes access away.
         try:
-            # Stop if a node whose guests are to change has failed.
-            self.session.require(self.serving.plans, "a guest may still have its tunnel")
+            nodes_with_guest_changes = list(self.serving.plans)
+            self.session.require(nodes_with_guest_changes, "a guest may still have its tunnel")
             self.serving.prepare()  # start or stop the guests' interfaces whose routes are about to change
             if self.settable:
                 self._roll_out(opened)
         except CommandError as error:
             if self.may_fall_back:
-                self._close(error, self._plan_closing(), withdrawn)
+                self._close_and_raise(error, self._plan_closing(), withdrawn_nodes)
             raise
 
+        # Third, the guests gain their new rights.
         self.serving.finish()
+
+        # Read the changed nodes again, to check that they now serve the file's guests.
         self.facts |= self.session.survey(self._list_changing(), with_statements=True)
         self.serving.require_done(self.facts)
 
@@ -563,19 +585,22 @@ class Rollout:
                 )
 
     def _send_settings(self, names: Sequence[str], may_open: Collection[str]) -> None:
-        """Have these nodes try their new settings, and set aside those that fail. Raises CommandError if one can't be
-        heard from, because its outcome is then unknown."""
+        """Have these nodes try their new settings. A node that keeps them is added to `applied`, and one that fails is
+        added to `session.failures`.
+
+        Raises CommandError if we lose the connection to a node, because we then don't know which settings it has.
+        """
 
         def change(host: Host) -> Done:
-            request, answer, _ = self.plans[host.name]
-            order = Apply(
-                values=request.values,
-                non_relays=request.non_relays,
-                cut_off=request.cut_off,
-                digest=answer.digest or "",
+            plan = self.plans[host.name]
+            request = Apply(
+                values=plan.request.values,
+                non_relays=plan.request.non_relays,
+                cut_off=plan.request.cut_off,
+                digest=plan.answer.digest or "",
                 may_open=host.name in may_open,
             )
-            return host.ask(order, Done, CHANGE_TIMEOUT_S)
+            return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
         with noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
             answers = self.session.each("trying its new settings", change, names)
@@ -668,8 +693,13 @@ def apply(
     yes: bool,
     as_json: bool,
 ) -> None:
-    """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards, or
-    ProblemFound if a node has taken over serving some guests, but their endpoint doesn't reach it."""
+    """Give the nodes that the `words` select their settings from the file.
+
+    `may_open`, `cut_off` and `waived` are the values of --open, --cut-off and --allow-drift.
+
+    Raises CommandError unless the nodes all match the file afterwards. Raises ProblemFound if guests have moved to
+    another node, and can't connect to it at their endpoint.
+    """
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
 
@@ -685,7 +715,8 @@ def apply(
             rollout.require_match()
             rollout.conclude(project.path)
 
-            # A node that lacked its guest-key when the plan was made has just taken over serving those guests.
+            # When guests move to another node, it is given their guest-key. So the new hubs are the nodes that
+            # were missing that key when the plan was made.
             new_hubs = [name for name, plan in rollout.serving.plans.items() if plan.missing_key]
             if not verify_endpoints(session, rollout.file.inventory, new_hubs):
                 raise ProblemFound

@@ -205,10 +205,10 @@ class Signing:
     ) -> None:
         """Decide to approve a node, and to revoke any other key that was approved under its name.
 
-        For a node that changes its name or address, pass its present name as `former_name`. No key is revoked then.
+        If the node is changing its name or address, `former_name` is its name before the change, and no key is revoked.
 
-        If any owner has signed the same approval already, we deliver that again instead of signing a new one. With
-        `countersign`, we only do so if that owner is the user.
+        If an owner has signed the same approval already, we reuse that signature. With `countersign`, the user must
+        sign too, so we don't reuse another owner's signature.
 
         Raises CommandError if the name, a key or the address conflicts with what has been signed.
         """
@@ -231,11 +231,11 @@ class Signing:
             self._repeated += existing  # to be delivered again, without a new signature
             return
 
-        present_name = former_name or name
-        self.check_address(present_name, address)
-        claim = self._list_used_addresses(present_name).get(address)  # as in "web1 says that db1 has it"
-        if claim:
-            self.warnings.append(f"{name} gets the address {address}, but {claim}")
+        name_in_mesh = former_name or name  # the other nodes don't know a new name yet
+        self.check_address(name_in_mesh, address)
+        rival_claim = self._list_used_addresses(name_in_mesh).get(address)  # as in "web1 says that db1 has it"
+        if rival_claim:
+            self.warnings.append(f"{name} gets the address {address}, but {rival_claim}")
 
         fingerprint = make_fingerprint(name, public_key, gossip_key, address)
         self.add(
@@ -252,29 +252,37 @@ class Signing:
     def approve_in_place(self, name: str, node: Running, former_holders: Mapping[Address, str] = {}) -> None:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
-        The node may have chosen its present address itself, so we add a warning in two cases: an earlier owner has
-        approved the address for another node, or nobody has assigned it and it isn't derived from the node's name.
-        `former_holders` has the names that earlier owners have approved, by address.
-
-        Raises CommandError if the node isn't set up for this mesh.
+        `former_holders` has the names that earlier owners have approved, by address. Adds a warning if the present
+        address is suspicious. Raises CommandError if the node isn't set up for this mesh.
         """
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
 
-        address = node.address
         certificate = self.find_certificate(name, node.public_key)
         certified_address = certificate.address if certificate else None
-        fixed_address = self.inventory.addresses.get(name.lower())
-        former_holder = former_holders.get(address)
-        is_assigned = address in (fixed_address, certified_address) or former_holder == name  # by the file or an owner
+        self._warn_of_suspicious_address(name, node, certified_address, former_holders.get(node.address))
+        self.approve(name, node.public_key, node.gossip_key, certified_address or node.address)
 
+    def _warn_of_suspicious_address(
+        self, name: str, node: Running, certified_address: Address | None, former_holder: str | None
+    ) -> None:
+        """Add a warning if a node's present address was approved for another node, or if the node has chosen it itself.
+
+        `former_holder` is the name for which an earlier owner has approved that address, if any.
+        """
+        address = node.address
         if former_holder is not None and former_holder != name:
             self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holder)}")
-        elif not is_assigned and not is_derived(node.net, name.encode(), address):
+            return
+
+        is_assigned_by_file = address == self.inventory.addresses.get(name.lower())
+        is_assigned_by_owner = address == certified_address or former_holder == name
+        if is_assigned_by_file or is_assigned_by_owner:
+            return
+
+        if not is_derived(node.net, name.encode(), address):
             usual = derive(node.net, name.encode(), attempt=0)
             self.warnings.append(f"{name} has chosen the address {address} itself; its name would give it {usual}")
-
-        self.approve(name, node.public_key, node.gossip_key, certified_address or address)
 
     def _revoke_other_keys(self, name: str, key: str) -> None:
         """Decide to revoke the valid keys of a name, apart from `key`.

@@ -137,12 +137,12 @@ def take_survey(
     waived: Sequence[str] = (),
     restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
 ) -> Survey:
-    """Log in to the nodes that the `words` select, have them test their tunnels, and test their guest-endpoints.
+    """Return a survey of the nodes that the `words` select: their state, their tunnels and their guest-endpoints.
 
-    `waived` are the words of --allow-drift. `restrict` may drop facts before anything acts on them.
+    `waived` are the values of --allow-drift. `restrict` filters the nodes' facts before we use them.
 
-    If a selected node fails, its report says so. But if the `words` select only members without a login, we log in to
-    the other nodes just to ask about those members. Raises CommandError if one of those other nodes fails.
+    A selected node that fails is reported as "no answer". Raises CommandError if a node fails that wasn't selected. We
+    log in to such nodes if the `words` select only members without a login, in order to ask about those members.
     """
     file = project.read_trusted()
     inventory = file.inventory
@@ -168,6 +168,8 @@ def take_survey(
                 reports.append(_report_node(file, facts[name], owners, health[name], history))
             else:
                 reports.append(_report_stopped(file, facts[name], nodes))
+
+        # The loop has removed the failures of the selected nodes, so this only raises for the other nodes.
         session.require(selection.logins, "the status is incomplete")
 
     return Survey(
@@ -353,14 +355,15 @@ def _quote_problems(survey: Survey) -> None:
     """
     down = survey.find_down()
     firewalled = survey.find_firewalled()
-    firewalled_first = sorted(survey.all_reports, key=lambda report: report.name not in firewalled)
+    firewalled_reports = [report for report in survey.all_reports if report.name in firewalled]
+    other_reports = [report for report in survey.all_reports if report.name not in firewalled]
 
     reported_as_down: set[str] = set()
-    for report in firewalled_first:
-        subjects = survey.find_subjects(report.name)  # for each problem, the other nodes that it is about
+    for report in firewalled_reports + other_reports:
+        peers_by_problem = survey.find_subjects(report.name)  # lacks the problems that are about no other node
         new_problems = []
         for problem in report.problems:
-            is_repetition = problem in subjects and subjects[problem].issubset(reported_as_down)
+            is_repetition = problem in peers_by_problem and peers_by_problem[problem].issubset(reported_as_down)
             if not is_repetition:
                 new_problems.append(problem)
 
@@ -368,8 +371,9 @@ def _quote_problems(survey: Survey) -> None:
         terminal.quote(report.name, new_problems + warnings)
 
         for problem in new_problems:
-            names = subjects.get(problem, set())
-            reported_as_down.update(names & down)
+            for peer in peers_by_problem.get(problem, ()):
+                if peer in down:
+                    reported_as_down.add(peer)
 
 
 def _describe_members(members: MemberCheck) -> list[terminal.Shown]:
@@ -489,27 +493,35 @@ def _list_guest_problems(inventory: Inventory, facts: Facts, history: GuestHisto
 
 
 def _attribute_problems(
-    report: NodeReport, subjects: Mapping[str, Set[str]], firewalled: Set[str], down: Set[str]
+    report: NodeReport, peers_by_problem: Mapping[str, Set[str]], firewalled: Set[str], down: Set[str]
 ) -> NodeReport:
     """Return the report with the state "affected" if other nodes are the cause of all its problems, or else unchanged.
 
-    `subjects` maps each problem to the other nodes that it is about. Those are the cause if they are all `down`, or if
-    each problem involves a `firewalled` node. Such a node blocks incoming traffic but can still send, so the symptoms
-    show up on its peers.
+    `peers_by_problem` has the other nodes that each problem is about, and lacks the problems that are about none.
     """
-    if report.state != "problem" or report.name in firewalled:
+    if report.state != "problem":
         return report
-    if any(problem not in subjects for problem in report.problems):  # that one isn't about another node
+    if report.name in firewalled:  # the node is a cause itself
         return report
-    involved_nodes: set[str] = set().union(*subjects.values())
-    if involved_nodes.issubset(down):
+    has_local_problem = any(problem not in peers_by_problem for problem in report.problems)
+    if has_local_problem:
+        return report
+
+    # One possible cause is that all the peers in question are down.
+    involved_peers: set[str] = set()
+    for peers in peers_by_problem.values():
+        involved_peers.update(peers)
+    if involved_peers.issubset(down):
         return replace(report, state="affected")
 
+    # The other is that each problem involves a firewalled peer. Such a peer blocks incoming traffic but can still send,
+    # so the symptoms show up here. The problems are then replaced with a hint.
     culprits: set[str] = set()
-    for names in subjects.values():
-        if firewalled.isdisjoint(names):  # no firewall explains this problem
+    for peers in peers_by_problem.values():
+        firewalled_peers = firewalled & peers
+        if not firewalled_peers:
             return report
-        culprits.update(firewalled & names)
+        culprits.update(firewalled_peers)
     hint = f"its problems all involve {abbreviate_list(sorted(culprits))}, so fix the firewall there first"
     return replace(report, state="affected", problems=[hint])
 

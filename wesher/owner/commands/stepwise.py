@@ -22,15 +22,19 @@ from wesher.owner.remote.ssh import Host, InContainer
 def change_each(session: Session, activity: str, words: Mapping[str, Sequence[str]]) -> None:
     """Run `wesher set` with each node's words, one node at a time.
 
-    Raises CommandError as soon as a node fails. A container can't change its own settings, so those fail together at
-    the end, once each has named the variables that it needs.
+    Raises CommandError as soon as a node fails, unless the node runs in a container. A container can't change its own
+    settings, and names the variables that it needs instead. So we go on, and raise one error for all containers at
+    the end.
     """
+    containers = []
     for name, arguments in words.items():
-        session.each(activity, partial(Host.run_ok, words=["wesher", "set", *arguments]), [name])
-        if not isinstance(session.failures.get(name), InContainer):
+        run_set = partial(Host.run_ok, words=["wesher", "set", *arguments])
+        session.each(activity, run_set, [name])
+        if isinstance(session.failures.get(name), InContainer):
+            containers.append(name)
+        else:
             session.require([name], "stopped")
 
-    containers = [name for name in words if name in session.failures]
     if containers:
         raise CommandError(
             f"recreate the containers of {abbreviate_list(containers)} with these variables, one node at a time; then "

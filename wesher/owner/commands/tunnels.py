@@ -80,10 +80,10 @@ class TunnelWatch:
     def await_recovery(self, turn: Collection[str], changed: Collection[str]) -> Losses:
         """Wait for the tunnels to come back after the nodes in `turn` were changed, and return what is still lost.
 
-        `changed` also has the nodes of earlier turns. If none of the losses can be due to the change, later turns are
-        compared with the tunnels that work now, and the nodes that have fallen asleep are added to `absent`.
+        `changed` are all the nodes changed so far, including those of earlier turns. Unless the change may have caused
+        a loss, this also updates `baseline` and `absent` for the next turn.
         """
-        if not self.baseline:
+        if not self.baseline:  # no tunnel was seen working before the change, so there is none to wait for
             return Losses()
 
         def has_recovered(survey: Survey) -> bool:
@@ -94,11 +94,13 @@ class TunnelWatch:
             survey = retry(RECOVERY_TIMEOUT_S, lambda: self._survey(observers), has_recovered)
         losses = find_losses(self.baseline, survey, turn, changed)
 
-        if not losses.may_be_due_to_change:
-            self._set_baseline(survey)
-            self.absent.update(losses.asleep)
-            for name in losses.asleep:
-                terminal.warn(f"{name} has gone offline, even for unchanged nodes; going on without it")
+        if losses.may_be_due_to_change:
+            return losses
+
+        self._set_baseline(survey)
+        self.absent.update(losses.asleep)
+        for name in losses.asleep:
+            terminal.warn(f"{name} has gone offline, even for unchanged nodes; going on without it")
         return losses
 
     def _survey(self, names: Iterable[str]) -> Survey:

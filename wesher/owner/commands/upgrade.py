@@ -193,7 +193,8 @@ class _Upgrade:
     def _upgrade_node(self, name: str, watch: TunnelWatch) -> None:
         """Have a node try the release. Raises CommandError unless it keeps the release.
 
-        A trial also fails if a peer happens to fall asleep during it, so in that case it is repeated.
+        Even a good release fails its trial if a peer happens to go offline just then, as a laptop does when it sleeps.
+        In that case the node tries again, up to MAX_RETRIES times.
         """
         self.changed.append(name)
         for attempt in range(MAX_RETRIES + 1):
@@ -203,9 +204,11 @@ class _Upgrade:
                 terminal.quote(name, answer.remarks)
                 return
 
+            # The trial has failed. Testing the tunnels adds any peer that has gone offline to `watch.absent`.
             losses = watch.await_recovery([name], self.changed)
-            has_new_sleeper = watch.absent != absent_before  # the watch adds each node that falls asleep
-            if attempt < MAX_RETRIES and has_new_sleeper and not losses.may_be_due_to_change:
+            has_peer_gone_offline = watch.absent != absent_before
+            is_bad_luck = has_peer_gone_offline and not losses.may_be_due_to_change
+            if is_bad_luck and attempt < MAX_RETRIES:
                 continue
 
             terminal.quote(name, answer.remarks)
@@ -213,10 +216,10 @@ class _Upgrade:
                 raise CommandError(f"the upgrade of {name} has failed, so {_STOPPED}")
 
     def _try_release(self, name: str, watch: TunnelWatch) -> Answer:
-        """Have a node run the release on trial, and return its last answer, which is "done" if it keeps the release.
+        """Have a node run the release on trial, and then tell it to keep the release or to undo the upgrade.
 
-        Once the node runs the release, we test the tunnels if other nodes depend on this one. If the release may have
-        broken any, we undo the upgrade and raise CommandError. Otherwise we tell the node to keep the release.
+        Return the node's last answer, which is "done" or "failed". If the release may have broken a tunnel, we undo the
+        upgrade and raise CommandError instead.
         """
         host = self.session.hosts[name]
         version = self.release.version
@@ -226,17 +229,18 @@ class _Upgrade:
         def start(host: Host) -> None:
             host.run_ok(["wesher", "upgrade", "start", version], file, UPLOAD_TIMEOUT_S)
 
-        with noting(
+        note_if_interrupted = (
             f"{name} goes back to its previous release by itself, unless it has already completed the upgrade."
-        ):
+        )
+        with noting(note_if_interrupted):
             self.session.one(f"sending wesher {version}", start, name, _STOPPED)
-            answer = self._await_step(name, "trying the release", step="wait", stages=["ready"])
+            answer = self._await_step(name, "trying the release", step="wait", until=["ready"])
             if answer.text != "ready":  # the trial has ended already, with "done" or "failed"
                 return answer
 
-            losses = Losses()
-            if self._list_dependents(name):
-                losses = watch.await_recovery([name], self.changed)
+            # The node now runs the release. We only test the tunnels if other nodes depend on this one.
+            has_dependents = bool(self._list_dependents(name))
+            losses = watch.await_recovery([name], self.changed) if has_dependents else Losses()
             must_undo = losses.may_be_due_to_change
 
             # Log in afresh, to prove that the release doesn't lock us out.
@@ -247,15 +251,15 @@ class _Upgrade:
             else:
                 answer = self._await_step(name, "confirming the release", step="keep")
 
-        # Raise this outside the block above. Its note is for an interrupted trial, and this trial has ended.
+        # The trial has ended, so raise outside the `with`, which would add `note_if_interrupted` to the error.
         if must_undo:
             terminal.quote(name, answer.remarks)
             self._raise_cancellation(name, losses, watch)
         return answer
 
-    def _await_step(self, name: str, activity: str, step: str, stages: Collection[str] = ()) -> Answer:
+    def _await_step(self, name: str, activity: str, step: str, until: Collection[str] = ()) -> Answer:
         """Run `_await_stage` on a node, while showing the `activity`. Raises CommandError if the node fails."""
-        return self.session.one(activity, lambda host: _await_stage(host, step, stages), name, _STOPPED)
+        return self.session.one(activity, lambda host: _await_stage(host, step, stages=until), name, _STOPPED)
 
     def _raise_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
         """Raise CommandError with the `losses` during a node's trial, and whether going back has helped."""
