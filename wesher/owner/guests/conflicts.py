@@ -103,12 +103,9 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
         present_routes = list_routes(dict(facts.settings), setting)
         wanted_routes = list_routes(wanted_settings, setting)
 
-        dropped_routes = [net for net in present_routes if net not in wanted_routes]
-        # Ignore a route to a former guest-net, which nobody needs any more. On a container, that route looks hand-made,
-        # so it would otherwise block every change of a guest-net.
-        lost_routes = [net for net in dropped_routes if not history.has_guest_in(net)]
         is_overwritten_by_file = bool(wanted_routes)
-        if is_overwritten_by_file and lost_routes and _is_set_by_hand(file, node, facts, setting):
+        loses_route = _drops_needed_route(present_routes, wanted_routes, history)
+        if is_overwritten_by_file and loses_route and _is_set_by_hand(file, node, facts, setting):
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"
@@ -116,6 +113,16 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
 
         new_routes = [net for net in wanted_routes if net not in present_routes]
         yield from _list_overlaps(file.inventory, node, facts, new_routes)
+
+
+def _drops_needed_route(present: Sequence[Network], wanted: Sequence[Network], history: GuestHistory) -> bool:
+    """Return whether the `wanted` routes lack one of the `present` ones, other than a route to a former guest-net.
+
+    Nobody needs a route to a former guest-net. On a container it looks hand-made, so counting it would block every
+    change of a guest-net.
+    """
+    dropped_routes = [net for net in present if net not in wanted]
+    return any(not history.has_guest_in(net) for net in dropped_routes)
 
 
 def _is_set_by_hand(file: MeshFile, node: str, facts: Facts, setting: str) -> bool:
