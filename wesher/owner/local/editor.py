@@ -42,7 +42,7 @@ class Editor:
         return _normalize(tomllib.loads(self.text)) == _normalize(self._meant)
 
     def set_head(self, key: str, value: Any) -> None:
-        """Set a key above the first section to a string or a list. A new key goes below overlay-net, if that exists."""
+        """Set a key above the first section to a string or a list."""
         # First update what the text is meant to parse to, and then the text itself.
         if isinstance(value, str):
             self._meant[key] = value
@@ -53,17 +53,19 @@ class Editor:
         if key in document:
             document[key] = value
             self.text = document.as_string()
-            return
-
-        net_index = find_line(self.text, title="", key="overlay-net")  # the part above all sections has no title
-        line_and_blank_line = tomlkit.dumps({key: value})  # it ends in a newline, and `_insert` adds another
-        line = line_and_blank_line.rstrip()
-        if net_index is not None:
-            self._insert(net_index + 1, line)
-        elif self.text:  # put it at the top, but below any comment about the whole file
-            self._insert(self._count_opening_comment_lines(), line_and_blank_line)
         else:
-            self._insert(0, line)
+            self._insert_in_head(tomlkit.dumps({key: value}))
+
+    def _insert_in_head(self, assignment: str) -> None:
+        """Insert an `assignment`, which ends in a newline, below overlay-net or else at the top of the file."""
+        net_index = find_line(self.text, title="", key="overlay-net")  # the part above all sections has no title
+        if net_index is not None:
+            self._insert(net_index + 1, assignment.rstrip())
+        elif not self.text:
+            self._insert(0, assignment.rstrip())
+        else:
+            # Stay below any comment about the whole file. Keeping the newline leaves a blank line after the key.
+            self._insert(self._count_opening_comment_lines(), assignment)
 
     def set_owners(self, owners: Sequence[OwnerEntry]) -> None:
         """Make these the file's owners. The lines of those who stay are left as they are."""

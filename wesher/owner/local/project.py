@@ -300,7 +300,8 @@ def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
             name, login = _parse_host(inventory, word)
         except ValueError as error:
             raise CommandError(f"{word!r} is not a HOST: {error}") from None
-        if any(name.lower() == other.lower() or login == known for other, known in hosts.items()):
+        is_repeated_name = any(name.lower() == other.lower() for other in hosts)
+        if is_repeated_name or login in hosts.values():
             raise CommandError(f"{name} is listed twice")
         hosts[name] = login
     return hosts
