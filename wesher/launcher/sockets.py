@@ -88,7 +88,7 @@ def take_hosts_file_from_stdin(path: str) -> int | None:
     if access_mode != os.O_RDWR:
         return None
 
-    hosts_fd = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, _FIRST_LISTEN_FD)
+    hosts_fd = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, _FIRST_LISTEN_FD)  # any free number above the standard streams
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)
     # Without StandardError=, standard error is the same file too, and log lines would end up in it.
@@ -273,8 +273,10 @@ def _is_port_taken(family: int, kind: int, port: int) -> bool:
 
 
 def open_relay_socket(gossip: socket.socket) -> socket.socket:
-    """Return a socket that takes WireGuard's data packets off gossip's wildcard UDP socket, so that no flood of them
-    can fill its buffers. Only the user who owns that socket can share its port. Raises OSError."""
+    """Return a second UDP socket on the port of the wildcard socket `gossip`. Raises OSError.
+
+    The kernel delivers WireGuard's data packets to the new socket, so that a flood of them can't fill gossip's buffer.
+    """
     with ExitStack() as on_failure:
         relay = on_failure.enter_context(socket.socket(gossip.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
         if gossip.family == socket.AF_INET6:
@@ -284,11 +286,15 @@ def open_relay_socket(gossip: socket.socket) -> socket.socket:
             relay.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
         relay.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
 
+        # Share the port. The kernel allows that only among sockets of the same user.
         for opened in (gossip, relay):
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         relay.bind(gossip.getsockname())
-        bpf.attach(relay, _SO_ATTACH_REUSEPORT_CBPF, [bpf.INSTRUCTION.pack(*row) for row in _STEERING_PROGRAM])
-        on_failure.pop_all()
+
+        # This program chooses one of the two sockets for each datagram.
+        steering_program = [bpf.INSTRUCTION.pack(*row) for row in _STEERING_PROGRAM]
+        bpf.attach(relay, _SO_ATTACH_REUSEPORT_CBPF, steering_program)
+        on_failure.pop_all()  # success, so keep the socket open
     return relay
 
 

@@ -97,9 +97,12 @@ def _parse_valid_routes(accept_routes: str) -> list[AcceptedSubnet]:
 
 
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
-    """Restart the helper of `unit` if it has failed, its settings have changed or its key was deleted, and tell
-    `report` about each step. If the interface has a new name, also move its files and blocking routes, even if no
-    helper is running. Start wireguard-go if it is needed. Raises UserError."""
+    """Bring the helper of the agent's `unit` in line with the settings, and `report` what changes. Raises UserError.
+
+    A helper that isn't running is prepared for its start, and restarted if it has failed. A running helper is restarted
+    if its settings have changed or its key was deleted. In both cases, the files and blocking routes of a renamed
+    interface move to the new name.
+    """
     try:
         service = read_service(unit)
         for warning in describe_misplaced_settings(service):
@@ -113,7 +116,7 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
 
     helper_unit = service.helper["Id"].removesuffix(".service")
     running = find_helper_of_service(helper_unit)
-    if running is not None and service.settings["NRestarts"]:  # systemd is restarting the agent after a crash
+    if running is not None and _has_agent_crashed(service):
         # Keep the running helper's node name, even if the host name has changed. A configured name takes precedence.
         environment = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | environment
     _update_recorded_name(service.options)
@@ -128,8 +131,13 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
         report(f"restarting {helper_unit}, because its settings have changed")
         _apply_new_settings(helper_unit, running.settings["interface"], wanted, service, report)
 
-    _remove_abandoned_names(wanted.pinned)
-    _guard_at_boot(helper_unit)
+    _remove_abandoned_names(wanted.pinned)  # from hosts files that the helper no longer manages
+    _guard_at_boot(helper_unit)  # have every boot block the mesh's addresses, and restore their names
+
+
+def _has_agent_crashed(agent: Service) -> bool:
+    """Return whether systemd is restarting the agent after a crash."""
+    return bool(agent.settings["NRestarts"])
 
 
 def _prepare_helper_start(

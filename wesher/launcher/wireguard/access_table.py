@@ -118,7 +118,7 @@ def open_access_table(
             manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
 
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
-        if guests:
+        if guests:  # their sets can be so large that they need a message of their own
             commit(Netlink(owner), _add_guest_sets(pinned, guests, flags))
         commit(Netlink(owner), _list_changes(pinned, cluster_port, guests, flags))
     except OSError as error:
@@ -281,10 +281,11 @@ def _list_incoming_rules(
     overlay = pinned.overlay_net
     yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()  # other chains filter these packets
 
-    # Label the flows that start in a tunnel, so that `_match_reply` never matches them. That stops this attack:
-    # 1. A hostile peer at address P sends from port 22 to our gossip port at address N, as any node may.
-    # 2. Our agent, which is compromised too, swaps the two addresses: we now have P, and the peer has N.
-    # 3. The peer sends from N's gossip port to P:22. That looks like a reply to step 1, and would reach our port 22.
+    # Label the flows that start in a tunnel, so that `_match_reply` never matches them. Without the label, a hostile
+    # peer and our own compromised agent could reach our SSH port together:
+    # 1. The peer has address A, and we have B. The peer sends from A:22 to B's gossip port, as any node may.
+    # 2. Our agent swaps the addresses, so that we have A, and the peer has B.
+    # 3. The peer sends from B's gossip port to A:22. The kernel takes that for a reply to step 1, and lets it in.
     yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
 
     # Replies, ICMP errors and pings, from anybody.
@@ -294,13 +295,13 @@ def _list_incoming_rules(
     is_ping = nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
     yield nft.match_local_route(RouteKey.DESTINATION) + is_ping + nft.accept()
 
-    # Guests.
+    # Guests get what the access rules grant them. Everything else from their networks is dropped.
     for rule, addresses in guests_by_rule.items():
         yield _admit(overlay, name_guest_set(addresses), rule)
     for net in guest_nets:
         yield _match_source(net) + nft.count_and_drop()
 
-    # Nodes.
+    # Every node may reach wesher's own ports. Anything more takes an access rule.
     for conditions in _list_requests(pinned, cluster_port):
         yield conditions + nft.accept()
     for rule in pinned.allow:
@@ -317,9 +318,10 @@ def _match_reply() -> bytes:
 def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
     """Yield the conditions under which an ICMP error is accepted.
 
-    An ICMP error refers to a flow, whose *far end* is the address beyond the tunnel. A hostile node A could send an
-    error about our flow with node B, and so lower our path MTU to B. The error must therefore come from the far end
-    itself. The exception is a far end in an accepted subnet, because any router on the way there may report an error.
+    An ICMP error is about a flow, whose *far end* is the address beyond the tunnel. The error is accepted if:
+    1. Its sender is the far end. Otherwise a hostile node A could send an error about our flow with node B, and so
+       lower our path MTU to B.
+    2. Or the far end is in an accepted subnet, because any router on the way there may report an error.
     """
     overlay = pinned.overlay_net
     sender = nft.load_source(overlay)
@@ -330,14 +332,17 @@ def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
     pair_set = _name_pair_set(pinned)
     add_sender_pair = sender + nft.load_source(overlay, is_second=True) + nft.update_set(pair_set)
 
-    # The kernel tracks a source address for each of a flow's two directions. The error travels towards us, so the
-    # source for its direction is the far end. Either end may have started the flow, so each direction gets its rules.
+    # The error travels in the flow's original direction if the far end started the flow, and in its reply direction
+    # if we did. Either way, the source address that the kernel tracks for the error's direction is the far end.
     for direction in Direction:
         is_related = nft.match_state(State.RELATED) + nft.match_direction(direction)
+
+        # Case 1: the sender is the far end.
         sender_and_far_end = sender + nft.load_tracked_source(overlay, direction, is_second=True)
         is_sender_far_end = sender_and_far_end + nft.look_up(pair_set)
         yield is_related + is_icmp_from_overlay + add_sender_pair + is_sender_far_end
 
+        # Case 2: the far end is in an accepted subnet, and outside the overlay net.
         for subnet in pinned.accepted_subnets:
             far_end = nft.load_tracked_source(subnet, direction)
             is_in_subnet = far_end + nft.compare_network(subnet)
@@ -419,12 +424,12 @@ def _list_own_addresses(pinned: Pinned) -> list[Network]:
 
 
 def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:
-    """Yield the rules for packets for the overlay address that didn't come through a tunnel.
+    """Yield the rules for packets that are sent to this node's overlay address, but arrive outside the tunnels.
 
-    They also cover addresses that the node doesn't have at the moment, because a container's port stays published on an
-    address that the node has given up.
+    Packets for addresses that the node may have had earlier come here too, because a container's port stays published
+    on an address that the node has given up.
     """
-    # Accept the packet if the address now belongs to a peer, or to the interface on which the packet has arrived.
+    # Accept the packet if its destination isn't our overlay address, but a peer's or that of the receiving interface.
     yield nft.match_route_through(RouteKey.DESTINATION, pinned.interface) + nft.accept()
     yield nft.match_local_route(RouteKey.DESTINATION | RouteKey.INPUT_INTERFACE) + nft.accept()
 
@@ -432,7 +437,8 @@ def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:
     is_from_outside = nft.match_route_through(RouteKey.SOURCE, pinned.interface, Comparison.NOT_EQUAL)
     yield _match_reply() + is_from_outside + nft.accept()
 
-    # Accept packets from trusted interfaces (trusted_links.py), but not from one whose name merely begins like theirs.
+    # Accept packets from trusted interfaces (trusted_links.py), which are known by their group or by the prefix of
+    # their name. A lookalike has such a prefix without being trusted, so its packets are dropped first.
     yield nft.match_input_group(TRUSTED_GROUP) + nft.accept()
     for _, name in socket.if_nameindex():
         if is_lookalike(name):

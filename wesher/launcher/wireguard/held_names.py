@@ -53,11 +53,10 @@ def list_written_names(interface: str, hosts_files: Collection[str]) -> list[Wri
 
 
 def restore_names(pinned: Pinned, key_dir: str) -> bool:
-    """Write the recorded names to the hosts file as the helper would, and return whether any was missing. Raises
-    OSError.
+    """Write the names in the helper's record to the hosts file, and return whether any was missing. Raises OSError.
 
-    An address is *blocked* if a route stops its packets while it has no tunnel. The names of other addresses are left
-    out, because packets for those would be sent unencrypted.
+    A name is only written if its address is blocked, that is, if a route stops its packets whenever it has no tunnel.
+    Packets for any other address would be sent unencrypted.
     """
     with closing(open_rtnetlink()) as routing:
         blocked = read_blocked(routing, pinned.interface)
@@ -69,13 +68,15 @@ def restore_names(pinned: Pinned, key_dir: str) -> bool:
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     with (
         open(os.open(locate_names_record(key_dir, pinned.interface), flags), "rb") as record,
-        open(pinned.hosts_file, "r+b", 0) as file,
+        open(pinned.hosts_file, "r+b", buffering=0) as file,
     ):
         hosts = HostsFile(file.fileno(), pinned.hosts_file, make_banner(pinned.interface), socket.gethostname())
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
+
         unblocked_addresses = names.entries.keys() - blocked
-        names.release(*unblocked_addresses)  # this leaves their names out of what is written next
-        # `held` only affects the helper's report to the agent, which isn't used here.
+        names.release(*unblocked_addresses)  # `write` will leave their names out
+
+        # `held` can be empty, because it only goes into a report for the agent, and we send none.
         return names.write(held=(), own_address=own_address)
 
 

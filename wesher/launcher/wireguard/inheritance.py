@@ -30,28 +30,30 @@ class Inheritance:
 def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Inheritance:
     """Return the address, the peers and the blocked addresses that the previous helper has left. Raises OSError.
 
-    This also repairs the routes. `generic` is the netlink socket for the kernel's WireGuard, or None for wireguard-go.
+    Each overlay address that is in use also gets a blocking route if it lacks one, and routes into a former overlay net
+    are removed. `generic` is the netlink socket for the kernel's WireGuard, or None for wireguard-go.
     """
     net = pinned.overlay_net
     routes = Routes(routing, pinned, link.index)
-    present = find_own_routes(read_networks(routing, net, link.index), pinned, link.index)
+    host_networks = read_networks(routing, net, link.index)
+    left_behind = find_own_routes(host_networks, pinned, link.index)
 
     try:
         statuses = parse_peers(_open_device(generic, pinned, link).read().peers, link.backend)
         allowed_ips = {key: _parse_allowed_ips(status) for key, status in statuses.items()}
     except ValueError:
         raise OSError(errno.EPROTO, "wireguard-go reports invalid peers") from None
-    peers = {key: _find_overlay_address(status, net) for key, status in statuses.items()}
+    peer_addresses = {key: _find_overlay_address(status, net) for key, status in statuses.items()}
 
     # An overlay address is in use if the link has it, if it is routed into the link, or if a peer has it.
-    known_addresses = (*present.addresses, *present.routed, *peers.values())
+    known_addresses = (*left_behind.addresses, *left_behind.routed, *peer_addresses.values())
     in_use = {address for address in known_addresses if address is not None and address in net}
-    _repair_routes(routes, in_use, tunnelled=present.routed, blocked=present.blocked)
+    _repair_routes(routes, in_use, tunnelled=left_behind.routed, blocked=left_behind.blocked)
 
-    own_address = _choose_own_address(present.addresses, net)
-    all_blocked = present.blocked | in_use
+    own_address = _choose_own_address(left_behind.addresses, net)
+    all_blocked = left_behind.blocked | in_use  # after the repair
     blocked = tuple(address for address in all_blocked if address in net)
-    return Inheritance(address=own_address, peers=peers, allowed_ips=allowed_ips, blocked=blocked)
+    return Inheritance(address=own_address, peers=peer_addresses, allowed_ips=allowed_ips, blocked=blocked)
 
 
 def _repair_routes(

@@ -52,8 +52,11 @@ _OFFSETS: Final = {4: (9, 16, 20), 6: (6, 24, 40)}
 
 
 def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
-    """Attach the filter to the interface with the index `link`, if the kernel has sch_ingress and cls_bpf. A
-    refusal is no reason to stay out of the mesh: the agent's periodic audit also breaks a loop, only later."""
+    """Attach the filter to the interface with the index `link`.
+
+    Errors are ignored, as when the kernel lacks sch_ingress or cls_bpf. Without the filter, the agent's periodic audit
+    still breaks a loop, although it takes longer.
+    """
     program = _compile(pinned)
     options = nested(
         _TCA_OPTIONS,

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_network
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from privhelper.options import Pinned
 from privhelper.rules import Surroundings, own_address, possible_addresses
 
@@ -30,11 +30,12 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     """Return a warning about this host's networks inside the overlay net, or None. Raises OverlayConflict if they
     prevent a start.
 
-    `surroundings` lists only what concerns the overlay net. `ipv6_remedy` says how to enable IPv6 on the interface, and
-    is None if there is no need to (`link.find_ipv6_remedy`).
+    `surroundings` has the host's networks and addresses that concern the overlay net. If the interface would lack IPv6,
+    `ipv6_remedy` says how to enable it (`link.find_ipv6_remedy`).
     """
     net = pinned.overlay_net
-    if net.version == 6 and ipv6_remedy is not None:
+    is_ipv6_disabled = ipv6_remedy is not None
+    if net.version == 6 and is_ipv6_disabled:
         raise OverlayConflict(
             f"the overlay net {net} needs IPv6, which is disabled on its interface; enable it ({ipv6_remedy}), or use "
             "an IPv4 --overlay-net"
@@ -42,10 +43,17 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     if net in surroundings.networks:
         raise OverlayConflict(f"the overlay net {net} is also a network of this host; choose a different --overlay-net")
 
-    # The host needs its own addresses, and those of its gateways and resolvers.
+    # To stay online, the host needs its own addresses, and those of its gateways and resolvers.
     needed_addresses = [ip_network(address) for address in surroundings.needed]
     networks_inside = (*surroundings.networks, *needed_addresses, *surroundings.lans)
-    is_displaced = _must_move(pinned, surroundings, networks_inside)
+
+    first_address = own_address(pinned, attempt=0)
+    covering_networks = [network for network in networks_inside if first_address in network]
+    usable_addresses = possible_addresses(pinned, surroundings)
+    # A covered address can still be usable: as a last resort, a node may use one in a network from DHCP or a router.
+    must_move = bool(covering_networks) and first_address not in usable_addresses
+    if must_move and not usable_addresses:
+        raise OverlayConflict(_explain_unusable_address(pinned, first_address, covering_networks))
 
     warnings = []
     if networks_inside:
@@ -53,8 +61,8 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
             f"networks of this host lie inside the overlay net {net}: {_format_widest(networks_inside)}; nodes with an "
             "address there are refused"
         )
-        if is_displaced:
-            warning += f", and this node cannot use its first address, {own_address(pinned, 0)}"
+        if must_move:
+            warning += f", and this node cannot use its first address, {first_address}"
         warnings.append(warning)
     if surroundings.doubtful:
         warnings.append(
@@ -64,31 +72,16 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     return "; ".join(warnings) or None
 
 
-def _must_move(pinned: Pinned, surroundings: Surroundings, host_networks: Sequence[Network]) -> bool:
-    """Return whether this node must move to another overlay address, because its first choice lies in one of the
-    `host_networks`. Raises OverlayConflict if there is no usable address to move to."""
-    first_address = own_address(pinned, 0)
-    covering = [network for network in host_networks if first_address in network]
-    usable_addresses = possible_addresses(pinned, surroundings)
-    if not covering:
-        return False
-
-    # The address can still be usable: if the node has no better one, it may use one in a network from DHCP or a router.
-    if first_address in usable_addresses:
-        return False
-    if usable_addresses:  # the node can move to one of these
-        return True
-
-    if pinned.address_range is not None:
+def _explain_unusable_address(pinned: Pinned, address: Address, covering_networks: Sequence[Network]) -> str:
+    """Return the error, with a fix, for a node whose overlay `address` lies in the host's `covering_networks`."""
+    if pinned.address_range is not None:  # the node's token limits it to a range
         fix = "have the owner revoke the token, and create one with a --range outside that network"
     elif pinned.address is not None:
         fix = "choose a different --address"
     else:
         fix = "choose a different --overlay-net"
-    widest = min(covering, key=lambda network: network.prefixlen)
-    raise OverlayConflict(
-        f"overlay address {first_address} of {pinned.node_name} lies in this host's network {widest}; {fix}"
-    )
+    widest = min(covering_networks, key=lambda network: network.prefixlen)
+    return f"overlay address {address} of {pinned.node_name} lies in this host's network {widest}; {fix}"
 
 
 def _format_widest(networks: Iterable[Network]) -> str:

@@ -67,19 +67,23 @@ def unblock_as_root(interface: str) -> bool:
 
 
 def _stop_and_unblock(interface: str) -> None:
-    """Stop the helper, then remove its hosts entries and blocking routes. Repeat if systemd has started another."""
+    """Stop the helper, wait for its link to disappear, and remove its hosts entries and blocking routes. Raises
+    UnblockError, OSError.
+
+    systemd may start a new helper before the routes are gone. That helper would see the routes, and later restore them.
+    So all steps are repeated until no helper is running at the end. A helper that starts after that finds no routes.
+    """
     deadline = time.monotonic() + _LINK_TIMEOUT_S
     with closing(open_rtnetlink()) as routing:
         while True:
             _stop_helper(interface)
             link = find_link(routing, interface)
-            is_our_link_gone = link is None or link.alias != ALIAS
+            is_our_link_gone = link is None or link.alias != ALIAS  # the alias marks wesher's links
             if is_our_link_gone:
                 _clear_names(interface)
                 unblock_addresses(routing, interface)
-                # We are done if there is still no helper, because one that starts from now on finds no routes. But a
-                # helper that has started meanwhile may have seen the routes, and would restore them, so we repeat.
-                if not _find_helper_pid(interface):
+                has_new_helper = bool(_find_helper_pid(interface))
+                if not has_new_helper:
                     return
             elif time.monotonic() > deadline:
                 raise UnblockError(

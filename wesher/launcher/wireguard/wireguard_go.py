@@ -117,18 +117,22 @@ def start_detached(interface: str, user: Credentials, port: int, sandbox_mode: s
 
 
 def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> NoReturn:
-    """Become wireguard-go for `interface`, for a helper that is a separate service. Raises LaunchError, NoSandbox. The
-    service manager gets READY=1 before the exec, because the link exists and the UAPI listens by then."""
+    """Replace this process with a wireguard-go for `interface` that runs as `user`. Raises LaunchError, NoSandbox.
+
+    This is used when the helper and wireguard-go are separate services.
+    """
     program = find_program()
     tun = _create_tun(interface, _choose_tun_flags(program))
 
-    # The UAPI socket must belong to the helper's user. On a host, that is `user` too. In a container, it is the user
-    # that this process started as, which is uid 0 if the container engine gives capabilities to no other user.
+    # The UAPI socket must belong to the helper's user. On a host, the helper runs as `user` too. In a container, it
+    # runs as the user that this process has now. That is root if the container engine gives only root capabilities.
     helper = user
     if is_in_container():
         helper = Credentials(os.getuid(), os.getgid())
     listener, connection = _open_uapi(interface, helper, is_world_readable=helper != user)
     os.close(connection)
+
+    # The link exists and the UAPI socket listens, so we can report READY=1 even before the exec.
     ServiceManager(os.environ).ready(f"serving {interface}")
 
     install_fds([open_dev_null(), os.dup(1), os.dup(2), tun, listener])
@@ -140,33 +144,36 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
 def _confine(
     program: str, user: Credentials, mode: str, *, parent_pid: int | None = None, capabilities: Collection[int] = ()
 ) -> None:
-    """Become `user`, and allow only what `program` needs after the exec. Raises NoSandbox, OSError.
+    """Become `user`, and enter a sandbox that allows only what `program` needs. Raises NoSandbox, OSError.
 
-    With a `parent_pid`, the process dies along with that parent. The `capabilities` survive the exec.
+    The sandbox is skipped if `mode` turns it off, or if seccomp is unavailable. With a `parent_pid`, the process dies
+    along with that parent. The `capabilities` survive the exec.
     """
-    is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
+    is_sandboxed = mode != SANDBOX_OFF and seccomp.is_available()
     profile = BUNDLED_WIREGUARD_GO_PROFILE if _is_bundled(program) else WIREGUARD_GO_PROFILE
 
-    # At startup, wireguard-go sets the MTU of its link, and exits if that fails. Our seccomp filter skips that system
-    # call and reports success. Without the filter, the call is really made, and needs CAP_NET_ADMIN.
-    if is_filtered:
+    # At startup, wireguard-go sets the MTU of its link, and exits if that fails. The sandbox skips that system call
+    # and reports success. Without the sandbox, the call is really made, and needs CAP_NET_ADMIN.
+    if is_sandboxed:
         user.assume(capabilities)
     else:
         user.assume((NET_ADMIN, *capabilities))
 
     if parent_pid is not None:
         set_parent_death_signal()
-        if os.getppid() != parent_pid:  # it has died already, so no signal will come
+        if os.getppid() != parent_pid:  # the parent has died already, so no signal will come
             os._exit(1)
 
-    if not is_filtered:
+    if not is_sandboxed:
         set_no_new_privs()
         return
 
     release = find_release()
     libraries = (f"{release}/lib",) if release else _LIBRARIES
-    prepared = prepare_sandbox(mode, profile, Grants(read=_READ_AT_START, execute=(program, *libraries)))
-    if capabilities:  # `drop_privileges` would take them away
+    grants = Grants(read=_READ_AT_START, execute=(program, *libraries))
+    prepared = prepare_sandbox(mode, profile, grants)
+
+    if capabilities:  # we must keep these, and `drop_privileges` would take them away
         set_no_new_privs()
     else:
         drop_privileges()
@@ -322,14 +329,13 @@ def _open_uapi(interface: str, helper: Credentials, *, is_world_readable: bool =
     """Create the UAPI socket, through which wireguard-go is configured, and return the file descriptors of the listener
     and of a connection to it. Raises LaunchError if it can't be created.
 
-    Only the helper's uid may connect, because a client can read the private key. wg(8) looks for the socket at this
-    path, and wireguard-go exits if the path disappears. The socket has a temporary name until it listens, because wg(8)
-    removes a socket that refuses a connection.
+    Only the helper's uid may connect, because a client can read the private key.
 
-    If wireguard-go has another uid than the helper, it can only watch a socket that `is_world_readable`. That lets
-    nobody else connect, because connecting takes write permission.
+    wireguard-go watches the socket's path, and exits if it disappears. Watching takes read permission, so pass
+    `is_world_readable` if wireguard-go has another uid than the helper. Connecting still takes write permission.
     """
-    path = locate_uapi_socket(interface)
+    path = locate_uapi_socket(interface)  # where wg(8) looks for it
+    # wg(8) removes a socket that refuses a connection, so ours has a temporary name until it listens.
     temporary_path = f"{path}.new"
     _prepare_uapi_directory(helper)
 
@@ -348,7 +354,9 @@ def _open_uapi(interface: str, helper: Credentials, *, is_world_readable: bool =
         connection.connect(temporary_path)
         if helper.uid != os.geteuid():  # a systemd unit may forbid even a chown that changes nothing
             os.chown(temporary_path, helper.uid, helper.gid, follow_symlinks=False)
-        os.rename(temporary_path, path)  # this replaces only a dead socket, because the link did not exist
+
+        # Our caller has just created the link, so any socket at `path` is a dead one, and may be replaced.
+        os.rename(temporary_path, path)
     except OSError as error:
         raise LaunchError(f"wireguard-go's socket {path} cannot be created: {error.strerror}") from None
     return listener.detach(), connection.detach()
