@@ -356,13 +356,13 @@ def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> 
 def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     """Return the rules, subnets and guests of a member without a login, or None if its report doesn't reveal them.
 
-    Such a member only reports a digest of its settings. That reveals its rules in two cases: they are the file's, or
-    the member is wide open. `finding.drift` names the settings in which the member differs from the file.
+    Such a member reports only a digest of its rules and guests. We therefore know its rules in just two cases: it
+    follows the file, or it has none (is wide open). `finding.drift` names the settings that differ from the file.
     """
-    # Two settings besides the rules decide who is admitted. If `unsigned` differs from the file, a stranger may be able
-    # to use a name in the rules. If `accept-routes` differs, a stranger may be able to use a guest's address.
+    # To follow the file, the member needs more than the same `allow`. With a different `unsigned`, a stranger might use
+    # a name in the rules. With different `accept-routes`, a stranger might use a guest's address.
     has_relevant_drift = any(setting in finding.drift for setting in ("allow", "unsigned", "accept-routes"))
-    has_reported = finding.silence is None
+    has_reported = finding.silence is None  # `silence` is the reason for a missing report
     follows_file = has_reported and not has_relevant_drift
     is_wide_open = finding.verdict is Verdict.WIDE_OPEN
     are_rules_known = follows_file or is_wide_open
@@ -375,7 +375,7 @@ def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
     else:
         rules = file.select_rules(member.name.raw)
 
-    # For a member with rules, "guests" is only in the drift if its digest is that of the rules without any guest.
+    # If a member has rules, drift in "guests" has just one meaning: the rules are right, but it has no guests at all.
     knows_no_guests = bool(rules) and "guests" in finding.drift
     if knows_no_guests:
         return Exposure(rules, member.subnets)
@@ -424,21 +424,25 @@ def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member],
 
 
 def _list_permissions(target: Target, sources: Sources, inventory: Inventory, port: int | None) -> Iterator[Permission]:
-    """Yield a permission for each of the target's rules. With a `port`, skip the rules that don't open it on the
-    node itself. With --from, skip those that admit none of the `sources`."""
+    """Yield a permission for each of the target's rules: whom it admits, and to what.
+
+    If the user asks about one `port`, only the rules that open it on the node itself are included. With --from, only
+    the rules that admit one of the `sources` are included.
+    """
     rules = target.exposure.rules or [AccessRule("*")]  # a node without rules admits everybody
     for rule in rules:
         if port and not _opens_port(rule, target, port):
             continue
 
-        # A rule without a destination also opens the subnets behind the node. A `port` asks about the node alone.
+        # A rule without a destination opens the whole node, and the subnets behind it.
+        opens_subnets = rule.destination is None and rule != NOBODY
         subnets: list[Network] = []
-        if not port and not rule.destination and rule != NOBODY:
+        if opens_subnets and not port:  # a question about one port concerns the node alone
             subnets = drop_guest_nets(target.exposure.subnets, inventory)
-        reached = [rule.destination] if rule.destination else [*target.addresses, *subnets]
+        destinations = [rule.destination] if rule.destination else [*target.addresses, *subnets]
 
         admitted = list(_list_admitted_nodes(target, sources, rule, inventory))
-        admitted += _list_admitted_guests(target, sources, rule, reached)
+        admitted += _list_admitted_guests(target, sources, rule, destinations)
         if sources.is_filtered and not admitted:
             continue
 

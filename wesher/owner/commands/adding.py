@@ -145,7 +145,7 @@ class _Mesh(NamedTuple):
 
     signing: Signing
     other_facts: dict[str, Facts]  # of the nodes that the user hasn't named
-    joined_facts: dict[str, Facts]  # of the named hosts that are approved already
+    approved_facts: dict[str, Facts]  # of the named hosts that are approved already
     nodes: dict[str, Running]  # the running ones among both
 
 
@@ -161,23 +161,27 @@ class Adding:
     _addresses: dict[str, Address] = field(default_factory=dict)  # those that this command has chosen
 
     def run(self, hosts: Mapping[str, Facts | None], founder: str = "") -> None:
-        """Add the `hosts`, each of which comes with the result of `inspect_host`. If there is no mesh yet, the
-        `founder` among them starts it. Raises CommandError if any of them fails."""
+        """Install wesher on the `hosts`, have them join, and approve them. Raises CommandError if any of them fails.
+
+        `hosts` maps each name to the result of `inspect_host`. If there is no mesh yet, `founder` names the host that
+        starts it.
+        """
         session = self.session
         mesh = self._survey_mesh(hosts)
         census.require_current_owners(mesh.nodes, self.file.inventory)
-        if not founder:
+        does_mesh_exist = not founder
+        if does_mesh_exist:
             mesh.signing.check_is_obeyed(mesh.nodes.values())
 
         # For a host that is approved already, we only add its login to the file. Its settings are left alone, because
         # this command, unlike `apply`, doesn't try a change out and undo it if it fails.
-        new_hosts = {name: facts for name, facts in hosts.items() if name not in mesh.joined_facts}
+        new_hosts = {name: facts for name, facts in hosts.items() if name not in mesh.approved_facts}
 
-        # A table shows what the new hosts will be able to reach. It comes with the question about their settings or, if
-        # there is no such question, with the one about signing.
         reach_for_signing: Sequence[terminal.Shown] = ()
         if new_hosts:
-            reach = describe_reach(list(new_hosts), self.file, mesh.other_facts | mesh.joined_facts)
+            # This table shows what the new hosts will be able to reach. The user sees it once: when asked about their
+            # settings or, if they have none, when asked to sign.
+            reach = describe_reach(list(new_hosts), self.file, mesh.other_facts | mesh.approved_facts)
             self._choose_addresses(mesh, new_hosts)
             has_settings = self._confirm_settings(new_hosts, mesh, reach)
             if not has_settings:
@@ -206,11 +210,11 @@ class Adding:
         other_facts = self.session.survey(other_names, with_statements=True)
         signing = Signing.open(self.project.key, inventory, census.list_running({**other_facts, **hosts}))
 
-        joined_facts = {}
+        approved_facts = {}
         for name, facts in hosts.items():
             if facts and facts.running and signing.find_certificate(name, facts.running.public_key):
-                joined_facts[name] = facts
-        return _Mesh(signing, other_facts, joined_facts, nodes=census.list_running(other_facts | joined_facts))
+                approved_facts[name] = facts
+        return _Mesh(signing, other_facts, approved_facts, nodes=census.list_running(other_facts | approved_facts))
 
     def _choose_addresses(self, mesh: _Mesh, new_hosts: Mapping[str, Facts | None]) -> None:
         """Choose an address for each new host. Raises CommandError if its name or its owners rule it out."""
@@ -284,7 +288,7 @@ class Adding:
 
     def _start_mesh(self, host: Host) -> Running:
         facts = host.ask(GetFacts(), Facts)
-        self._enrol(host, facts)
+        self._send_settings(host, facts)
         if facts.running is None:
             host.run_ok(["systemctl", "enable", "--now", host.login.unit])
         return retry(START_TIMEOUT_S, lambda: read_running(host))
@@ -292,26 +296,30 @@ class Adding:
     def _join(self, host: Host, invitation: Invitation) -> None:
         """Give a host its settings, and have it join the mesh. Raises HostError if that fails."""
         facts = host.ask(GetFacts(), Facts)
-        if facts.is_container:  # containers join by themselves, when they are started with a token
+
+        # A container joins by itself when it is started with a token, so it only needs its settings.
+        if facts.is_container:
             has_joined = facts.running is not None and bool(facts.running.owners)
             if not has_joined:
                 raise InContainer(
                     "it runs in containers; start them with a token from `wesher-owner invite`, as described in "
                     "docs/guides/containers.md#add-a-node, and run this command again"
                 )
-            self._enrol(host, facts)
+            self._send_settings(host, facts)
             return
 
-        if _is_unattached(facts):  # it is certainly in no mesh, so its settings can safely change first
-            self._enrol(host, facts)
+        # A host that is certainly in no mesh gets its settings first, and then joins.
+        if _is_unattached(facts):
+            self._send_settings(host, facts)
             self._run_join(host, invitation)
             return
 
-        # The host may be in another mesh. `wesher join` would then refuse, so it runs before any setting is changed.
-        facts = self._run_join(host, invitation)
-        if require_running(facts).is_approved:  # it is a node of this mesh already, which `_enrol` must not rename
-            check_name(host, facts)
-        self._enrol(host, facts)
+        # Any other host joins first. If it is in another mesh, `wesher join` refuses before a setting has changed.
+        facts_after_join = self._run_join(host, invitation)
+        if require_running(facts_after_join).is_approved:
+            # It is a node of our mesh already. Fail if it has another name, because `_send_settings` would rename it.
+            check_name(host, facts_after_join)
+        self._send_settings(host, facts_after_join)
 
     def _run_join(self, host: Host, invitation: Invitation) -> Facts:
         """Run `wesher join`, and return the host's new facts. Raises HostError unless wesher then runs."""
@@ -329,7 +337,7 @@ class Adding:
             raise HostError(*outcome.output.decode("latin-1").splitlines(), "once wesher runs, repeat this command")
         return facts
 
-    def _enrol(self, host: Host, facts: Facts) -> None:
+    def _send_settings(self, host: Host, facts: Facts) -> None:
         """Send a host its settings from the file, and its identity: its owners, overlay net, address and name."""
         inventory = self.file.inventory
         assert inventory.net is not None  # noqa: S101 - the ledger has it
@@ -357,8 +365,11 @@ class Adding:
         terminal.quote(name, answer.warnings)
 
     def _check(self, host: Host, new_hosts: Collection[str]) -> Facts:
-        """Return a node's facts. Raises HostError unless it is ready to be approved: it must run with the file's
-        name, owners and overlay net. A new host must also run with its access rules."""
+        """Return a node's facts. Raises HostError unless the node is ready to be approved.
+
+        It must run with the file's name, owners and overlay net, and without `unsigned=all`. If it is one of the
+        `new_hosts`, it must also run with the file's access rules.
+        """
         inventory = self.file.inventory
         facts = check_name(host, _await_start(host))
         node = require_running(facts)
@@ -367,9 +378,11 @@ class Adding:
         are_owners_configured = dict(facts.settings).get("WESHER_OWNER") == owners
         if are_owners_configured and not node.owners:  # it was started by hand, so nothing has restarted it
             raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
-        has_our_owners = bool(node.owners) and set(node.owners) <= set(inventory.owner_keys)
-        has_keys = node.public_key is not None and node.gossip_key is not None
-        if not has_our_owners or not has_keys:
+
+        has_our_owners = bool(node.owners) and set(node.owners).issubset(inventory.owner_keys)
+        has_keys = node.public_key is not None and node.gossip_key is not None  # an approval lists both
+        can_be_approved = has_our_owners and has_keys
+        if not can_be_approved:
             raise HostError(
                 f"its owners are not those in the file; run this there: sudo wesher set --force owner={owners}"
             )
@@ -379,8 +392,9 @@ class Adding:
         if node.unsigned == "all":
             raise HostError("it admits anyone with the cluster key; run this there: sudo wesher set --force unsigned=")
 
-        rules = self.file.select(host.name).get(ALLOW)
-        if host.name in new_hosts and rules and parse_rules(rules) != parse_rules(node.allow):
+        file_rules = self.file.select(host.name).get(ALLOW, "")
+        needs_file_rules = host.name in new_hosts and bool(file_rules)
+        if needs_file_rules and parse_rules(file_rules) != parse_rules(node.allow):
             raise HostError("it does not run with its access rules yet; restart wesher there, and repeat this command")
         return facts
 
@@ -390,7 +404,7 @@ class Adding:
         signing = mesh.signing
         signing.nodes = {**mesh.nodes, **named_nodes}
         for name, node in named_nodes.items():
-            if name in mesh.joined_facts:
+            if name in mesh.approved_facts:
                 free_address = signing.resolve_conflict(name, node.address)
                 if free_address is not None:
                     self._addresses[name] = free_address

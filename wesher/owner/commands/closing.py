@@ -78,7 +78,7 @@ class Closing:
                 terminal.quote(host.name, warnings)
                 return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
-        answers, failures = self.session.try_each(close, self.updates, _MAX_RESTARTS)
+        answers, failures = self.session.try_each(close, self.updates, limit=_MAX_RESTARTS)
         for name, answer in answers.items():
             terminal.quote(name, answer.warnings)
         for name, error in failures.items():
@@ -111,7 +111,7 @@ class Closing:
             wanted = self.guard.keep_guests(node, self.select_wanted(node))
             changes = narrow(present, wanted)
             if changes:
-                self.guard.check_settings(node, present | changes, node.guests)
+                self.guard.check_settings(node, present | changes, node.guests)  # raises if a login is cut off
         except ValueError:
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
 

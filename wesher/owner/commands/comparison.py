@@ -106,28 +106,32 @@ def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[_Difference
 
 
 def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[_Difference]:
-    """Yield how the routes change on the guests that are in both files, and what those gain by that."""
+    """Yield a row for each change to the routes of guests, and then a row for each new access to a subnet.
+
+    Guests with the same change share a row. Only the guests that are in both files are compared.
+    """
     old_routes = _select_all_routes(old)
     new_routes = _select_all_routes(new)
-    names_by_rerouting: dict[tuple[str, str], list[str]] = {}
-    names_by_gain: dict[str, list[str]] = {}
+    guests_by_route_change: dict[tuple[str, str], list[str]] = {}
+    guests_by_new_access: dict[str, list[str]] = {}
     for name, entry in new.inventory.guests.items():
         old_name = _find_old_name(old.inventory, name, entry.public_key)
-        if old_name is None:
+        if old_name is None:  # the guest is new
             continue
 
         before = old_routes[old_name]
         after = new_routes[name]
-        if set(before) != set(after) and not entry.has_exit:  # a device with an exit routes everything anyway
-            rerouting = _format_networks(before), _format_networks(after)
-            names_by_rerouting.setdefault(rerouting, []).append(name)
-        for gain in describe_new_subnets(new, name, before, after):
-            names_by_gain.setdefault(gain, []).append(name)
+        have_routes_changed = set(before) != set(after)
+        if have_routes_changed and not entry.has_exit:  # a guest with an exit node routes everything anyway
+            route_change = _format_networks(before), _format_networks(after)
+            guests_by_route_change.setdefault(route_change, []).append(name)
+        for new_access in describe_new_subnets(new, name, before, after):
+            guests_by_new_access.setdefault(new_access, []).append(name)
 
-    for (old_text, new_text), names in names_by_rerouting.items():
+    for (old_text, new_text), names in guests_by_route_change.items():
         yield _Difference(f"routes to edit on {', '.join(names)}", old_text, new_text)
-    for gain, names in names_by_gain.items():
-        yield _Difference(f"access of {', '.join(names)}", "-", f"opens {gain}")
+    for new_access, names in guests_by_new_access.items():
+        yield _Difference(f"access of {', '.join(names)}", "-", f"opens {new_access}")
 
 
 def _select_all_routes(file: MeshFile) -> dict[str, tuple[Network, ...]]:

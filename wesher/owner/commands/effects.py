@@ -207,27 +207,32 @@ class _EffectWording:
 
 
 def _group_guest_gains(update: Update, inventory: Inventory) -> dict[tuple[AccessRule, str], list[str]]:
-    """Return the names of the guests that gain access, grouped by what they gain and by their serving node.
+    """Return the names of the guests that gain access to the updated node, grouped by (gain, serving node).
 
-    A new guest gains rights without any change to the rules if a pattern matches its name.
+    A gain is a rule with the newly opened ports and their destination. Even if the rules stay the same, a new guest
+    gains access if one of their patterns matches its name.
     """
     old_guests = set(update.old.guests)
-    new_rules = update.new.rules or [AccessRule("*")]  # a node without rules admits everybody
     names_by_gain: dict[tuple[AccessRule, str], list[str]] = {}
     for guest in update.new.guests:
         is_unaffected = guest in old_guests and update.old.rules == update.new.rules
         if is_unaffected or guest.name not in inventory.guests:
             continue
 
-        # A new guest had no rights. That takes the rule NOBODY, because an empty list would admit everybody.
-        old_rights = update.old.rules if guest in old_guests else [NOBODY]
-        # Rewrite each rule that matches the guest so that it names this guest alone.
-        new_rights = [rule._replace(pattern=guest.name) for rule in new_rules if matches(rule.names, guest.name)]
         via = inventory.guests[guest.name].via
-        for gain in dict.fromkeys(list_gains(old_rights, new_rights)):
+        for gain in _list_gains_of_guest(update, guest.name, is_new=guest not in old_guests):
             nameless_gain = gain._replace(pattern="")  # so that guests with the same gain share an entry
             names_by_gain.setdefault((nameless_gain, via), []).append(guest.name)
     return names_by_gain
+
+
+def _list_gains_of_guest(update: Update, name: str, *, is_new: bool) -> list[AccessRule]:
+    """Return what the update newly allows the guest `name`, as distinct rules that name this guest alone."""
+    # A new guest had no access. The rule NOBODY says that, whereas an empty list would admit everybody.
+    old_rules = [NOBODY] if is_new else update.old.rules
+    new_rules = update.new.rules or [AccessRule("*")]  # a node without rules admits everybody
+    new_rules_for_guest = [rule._replace(pattern=name) for rule in new_rules if matches(rule.names, name)]
+    return list(dict.fromkeys(list_gains(old_rules, new_rules_for_guest)))
 
 
 def _describe_moved_ports(changes: Sequence[Change]) -> Iterator[str]:
@@ -291,24 +296,28 @@ def describe_effects(updates: Mapping[str, Update], file: MeshFile, names: Colle
 
 
 def describe_settings(updates: Mapping[str, Update], inventory: Inventory) -> list[terminal.Shown]:
-    """Return a table of the settings that change. Those that merely follow from the guests are only named, because
-    their effects say the same in words."""
+    """Return a table of the settings that change.
+
+    Settings that the mesh file derives from its guests are only named in a line below the table, because
+    `describe_effects` already explains those changes.
+    """
     nodes_by_row: dict[_SettingRow, list[str]] = {}
-    nodes_by_derived: dict[str, list[str]] = {}
+    nodes_by_derived_settings: dict[str, list[str]] = {}
     for node, update in updates.items():
         derived_settings = []
         for change in update.changes:
             if _follows_from_guests(change, inventory):
                 derived_settings.append(change.option.name)
             else:
-                nodes_by_row.setdefault(_describe_change(change, inventory), []).append(node)
+                row = _describe_change(change, inventory)
+                nodes_by_row.setdefault(row, []).append(node)
         if derived_settings:
-            nodes_by_derived.setdefault(" and ".join(derived_settings), []).append(node)
+            nodes_by_derived_settings.setdefault(" and ".join(derived_settings), []).append(node)
 
     rows = [(", ".join(nodes), *row) for row, nodes in nodes_by_row.items()]
     shown: list[terminal.Shown] = [terminal.Table(("NODES", "SETTING", "NOW", "NEW"), rows)]
-    if nodes_by_derived:
-        places = [f"{settings} on {', '.join(nodes)}" for settings, nodes in nodes_by_derived.items()]
+    if nodes_by_derived_settings:
+        places = [f"{settings} on {', '.join(nodes)}" for settings, nodes in nodes_by_derived_settings.items()]
         shown.append(f"Settings that change to match the guests: {'; '.join(places)}")
     return shown
 

@@ -47,9 +47,9 @@ def confirm_lost_logins(
 ) -> None:
     """Raise CommandError unless the user accepts each login that the `new` nodes would break.
 
-    A login's source is the machine that resolves its host name: this computer, or the last jump host. Once both ends
-    are in the mesh, a node's name resolves to its overlay address, so ssh arrives from another address and on another
-    interface than the ones that the firewall knows.
+    A login starts at its *source*, which is this computer or the last jump host. Once the source and the host are both
+    nodes, the source may resolve the host's name to its overlay address. ssh then arrives through the tunnel, where the
+    host's access rules or its firewall may drop it.
     """
     members = census.chain_members(census.list_running(facts).values())
     mesh_names = {member.name.raw for member in members if member.is_live}
@@ -62,18 +62,20 @@ def confirm_lost_logins(
         source = _find_jump_node(host, hosts) if host.proxy else local_name
         is_between_nodes = source in mesh_names and source != name
         has_new_end = source in new or name in new
-        if not is_between_nodes or not has_new_end:
+        is_affected = is_between_nodes and has_new_end
+        if not is_affected:
             continue
 
         source_settings = _predict_settings(file, source, facts.get(source))
         if _will_resolve_into_mesh(host, source_settings):
-            warnings += _explain_lost_login(host, source, node_facts, _predict_settings(file, name, node_facts))
-        else:
+            host_settings = _predict_settings(file, name, node_facts)
+            warnings += _explain_lost_login(host, source, node_facts, host_settings)
+        else:  # this login stays outside the tunnels and keeps working, so there is nothing to confirm
             _warn_of_closed_ssh_port(host, node_facts)
 
     if warnings:
-        no = "no host has joined; fix that, or give its address for the login, as in NAME=USER@ADDRESS"
-        terminal.confirm("Go on anyway?", warnings=warnings, no=no)
+        error_if_declined = "no host has joined; fix that, or give its address for the login, as in NAME=USER@ADDRESS"
+        terminal.confirm("Go on anyway?", warnings=warnings, no=error_if_declined)
 
 
 def _predict_settings(file: MeshFile, name: str, facts: Facts | None) -> Settings:

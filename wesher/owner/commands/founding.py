@@ -63,12 +63,14 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
     CommandError if a host fails or doesn't fit in, or if the user declines."""
     project = replace(project, may_create=True)
     named_hosts = parse_hosts(project.read_trusted().inventory, words)
+    # Read the file again, with the named hosts' logins added in memory. Nothing is written yet.
     inventory = project.read_trusted(write_logins(named_hosts)).inventory
     hosts = named_hosts | list_logins(inventory)
     release = choices.read_release(project, inventory)
     if not hosts:
         raise CommandError("name the hosts, as in: wesher-owner init db1 web1")
-    if net is not None and inventory.net not in (None, net):
+    file_has_other_net = inventory.net is not None and inventory.net != net
+    if net is not None and file_has_other_net:
         raise CommandError(f"{project.path} has the overlay net {inventory.net}; leave out --overlay-net")
 
     with project.open_session() as session:
@@ -83,9 +85,10 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
 
         owners = _add_own_key(project, inventory, plan.owners, plan.net)
         project.edit(_write_mesh(inventory, plan.net, owners, named_hosts))
-        file = project.read_trusted()
+        file = project.read_trusted()  # as just written
 
-        if plan.nodes:
+        is_adopting_mesh = bool(plan.nodes)
+        if is_adopting_mesh:
             with noting("init did not finish, so the mesh may accept unapproved nodes. Run the same command again."):
                 _adopt(project, session, file.inventory, plan.nodes, plan.unsigned, yes=choices.yes)
             firewalls.quote_closed_ports(file, _select_facts(facts, plan.nodes), with_notes=True)
@@ -97,7 +100,8 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         f"You own the mesh of {abbreviate_list(list(hosts))}, in {plan.net}. Keep {project.path} in git.",
         f"Back up {project.key.path}*: without it, you cannot approve or revoke nodes.",
     )
-    if any(file.select(name) for name in plan.nodes):
+    has_settings_for_adopted_nodes = any(file.select(name) for name in plan.nodes)
+    if has_settings_for_adopted_nodes:
         terminal.show("To give the nodes their settings from the file, run: wesher-owner apply")
 
 
