@@ -16,6 +16,7 @@ from wesher.common.rpc.protocol import MAX_BYTES
 _CHUNK_BYTES: Final = 1 << 16
 _POLL_INTERVAL_S: Final = 0.1
 _EXIT_POLL_INTERVAL_S: Final = 0.005  # once the program has closed its pipes, and is probably about to exit
+_WITH_STDERR_ON_TERMINAL: Final = ("sh", "-c", 'exec "$@" 2>/dev/tty', "sh")  # runs the words that follow it
 
 cancelled: Final = threading.Event()
 """Set this to stop the programs that any thread is running. A signal only interrupts the main thread."""
@@ -52,8 +53,8 @@ def exchange(
 ) -> Outcome:
     """Run a program with `data` as its input and with further environment `variables`, and return its outcome.
 
-    Unlike subprocess.run, this limits the output, and doesn't wait for ssh's master to close the pipes that it has
-    inherited.
+    Unlike subprocess.run, this limits the output, and returns even if the pipes stay open after the program has
+    exited. That happens when ssh leaves a master connection running in the background.
 
     By default, the program is detached from our terminal. With `may_ask`, it can prompt the user there. With
     `in_background`, it keeps the terminal, but as a background job. With `shows_errors`, its stderr goes straight to
@@ -62,7 +63,8 @@ def exchange(
     Raises Unresponsive if it takes too long, prints too much or is `cancelled`, and OSError if it can't be started.
     """
     if shows_errors:
-        command = ["sh", "-c", 'exec "$@" 2>/dev/tty', "sh", *command]
+        command = [*_WITH_STDERR_ON_TERMINAL, *command]
+    is_detached = not (may_ask or in_background)
     deadline = time.monotonic() + timeout_s
     child = subprocess.Popen(  # noqa: S603 - the mesh file names no programs
         command,
@@ -71,8 +73,8 @@ def exchange(
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env={**os.environ, **variables},
-        start_new_session=not (may_ask or in_background),
-        process_group=0 if in_background else None,
+        start_new_session=is_detached,
+        process_group=0 if in_background else None,  # 0 creates a new group
     )
 
     with ExitStack() as stack:
@@ -81,7 +83,7 @@ def exchange(
         while True:
             has_exited = child.poll() is not None
             was_any_ready = pipes.transfer(may_wait=not has_exited)
-            if has_exited and not was_any_ready:
+            if has_exited and not was_any_ready:  # we have read all that it wrote before it exited
                 return Outcome(child.returncode, bytes(pipes.output), pipes.errors.decode("latin-1"))
             if len(pipes.output) + len(pipes.errors) > max_bytes:
                 raise Unresponsive("it sends too much")

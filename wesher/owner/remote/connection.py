@@ -142,7 +142,7 @@ class Connection:
     has_asked: bool = False  # ssh needs the terminal to log in
     overrides: Sequence[str] = ()  # options for ssh
     connect_timeout_s: int = 15  # unless the user's configuration has its own
-    is_borrowed: bool = False  # it is at the user's own ControlPath, and stays open
+    is_shared_with_user: bool = False  # the master is at the user's own ControlPath, and stays open
     failure: _Failure | None = None  # repeated for a while, instead of trying again
     _name: str = field(default_factory=lambda: secrets.token_hex(6))  # %C ignores which jump host an address is behind
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -238,8 +238,8 @@ class Connection:
 
     def _log_in(self, *, may_ask: bool) -> Outcome | None:
         """Log in by starting a new master connection. Return None on success, or else the failed login's outcome."""
-        # Setting `is_borrowed` puts the master's socket at the user's ControlPath, where their own ssh can reuse it.
-        self.is_borrowed = self._should_stay_open_for_user()
+        # This selects the master's socket: either a private one, or the ControlPath of the user's own ssh.
+        self.is_shared_with_user = self._should_stay_open_for_user()
 
         has_terminal = may_ask and self.may_have_terminal
         if has_terminal:
@@ -250,9 +250,9 @@ class Connection:
         except Unresponsive as error:
             return self._record_failure(str(error), was_asking_allowed=may_ask)
 
-        self.failure = None
+        self.failure = None  # forget any earlier login's failure
         if done.status != 0:
-            return self._record_failure(errors="", was_asking_allowed=may_ask)  # it reads ssh's errors from the log
+            return self._record_failure(was_asking_allowed=may_ask)
         return None
 
     def _should_stay_open_for_user(self) -> bool:
@@ -286,12 +286,12 @@ class Connection:
         done = exchange(self._make_control_command(self._users_socket, "check"))
         if done.status:
             return False
-        self.is_borrowed = True
+        self.is_shared_with_user = True
         return True
 
     def close(self) -> None:
-        """Stop our own master, if it is running, and let go of a borrowed one. The next command logs in again."""
-        self.is_borrowed = False
+        """Stop our own master, if it is running, and let go of a shared one. The next command logs in again."""
+        self.is_shared_with_user = False
         if self.is_open:
             with suppress(Unresponsive):
                 exchange(self._make_control_command(self._socket, "exit"), b"", 10)
@@ -315,16 +315,12 @@ class Connection:
             return None
         return self._jump_host.open(may_ask=may_ask)
 
-    def _record_failure(self, errors: str, *, was_asking_allowed: bool) -> Outcome:
-        """Remember a failed login, and return its outcome, which includes ssh's log.
+    def _record_failure(self, unlogged_errors: str = "", *, was_asking_allowed: bool) -> Outcome:
+        """Remember a failed login, and return its outcome, with the errors in ssh's log and any `unlogged_errors`.
 
         If a rate limit may apply, `_prepare_login` repeats this outcome for a while instead of trying again.
         """
-        errors = f"{self.read_log()}\n{errors}"
-        if self._jump_host and "Session open refused" in errors:  # only the jump host's master has been told why
-            reasons = re.findall(r"open failed: (.*)", self._jump_host.read_log())
-            if reasons:
-                errors = f"its jump host {self._jump_host.target.destination} says: {reasons[-1]}"
+        errors = self._collect_errors(unlogged_errors)
         outcome = Outcome(SSH_FAILED, b"", errors)
 
         if REFUSED.search(errors):
@@ -334,8 +330,17 @@ class Connection:
         else:
             retry_after_s = 0  # the next login may be tried at once
         self.failure = _Failure(outcome, until=time.monotonic() + retry_after_s, was_asking_allowed=was_asking_allowed)
-        self.is_borrowed = False  # we have no working master to share with the user's own ssh
+        self.is_shared_with_user = False  # we have no working master to share with the user's own ssh
         return outcome
+
+    def _collect_errors(self, unlogged_errors: str) -> str:
+        """Return ssh's log and the `unlogged_errors`, or the jump host's reason if it couldn't connect us."""
+        errors = f"{self.read_log()}\n{unlogged_errors}"
+        if self._jump_host and "Session open refused" in errors:  # the reason is only in the jump host's log
+            reasons = re.findall(r"open failed: (.*)", self._jump_host.read_log())
+            if reasons:
+                return f"its jump host {self._jump_host.target.destination} says: {reasons[-1]}"
+        return errors
 
     def read_log(self) -> str:
         """Return the end of what ssh and its proxy have logged, or "" if there is no log."""
@@ -369,8 +374,10 @@ class Connection:
         prompts = "yes" if self._may_prompt else "no"
         options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
 
-        is_shared_jump_host = self.is_borrowed and self._is_jump_host  # the user's own ssh uses this master too
-        if not is_shared_jump_host:  # we may override the user's settings for forwarding and ControlPersist
+        # A jump host's master that the user's own ssh shares must keep their settings for forwarding and
+        # ControlPersist. Every other master gets ours.
+        keeps_users_settings = self.is_shared_with_user and self._is_jump_host
+        if not keeps_users_settings:
             options += _PRIVATE_OPTIONS
         if not may_ask:
             options.append("-oBatchMode=yes")
@@ -420,7 +427,7 @@ class Connection:
 
     @property
     def _socket(self) -> str:
-        return self._users_socket if self.is_borrowed else f"{self.directory}/{self._name}"
+        return self._users_socket if self.is_shared_with_user else f"{self.directory}/{self._name}"
 
     @property
     def _log(self) -> str:

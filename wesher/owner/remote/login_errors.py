@@ -21,7 +21,9 @@ _NO_CONNECTION: Final = re.compile(
     "|no answer within|its jump host"
 )
 _NO_PATH: Final = re.compile("connect to host .*(?:timed out|No route|unreachable)")
-_SILENCE: Final = re.compile(r"ssh: connect to host ([\w.:-]+) port ([0-9]+): .*(?:timed out|No route)", re.ASCII)
+_SILENCE: Final = re.compile(
+    r"ssh: connect to host (?P<host>[\w.:-]+) port (?P<port>[0-9]+): .*(?:timed out|No route)", re.ASCII
+)
 _DROPPED: Final = re.compile("_exchange_identification|Connection (closed|reset) by")
 
 _SUDO_FIXES: Final = {
@@ -103,7 +105,9 @@ def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
 
 def _explain_ssh(host: Host, errors: str) -> str:
     """Return the likeliest cause of a failed login, with its fix, from ssh's `errors`."""
-    if host.connection.has_consent:  # the user has agreed to go to or through a host that is being locked out
+    # If the user had to consent to this login, it may lead to or through a host that is being locked out. We restrict
+    # such a login, so our own restrictions are the likeliest cause.
+    if host.connection.has_consent:
         return (
             "a host that may be locked out only gets a login with a key, and all host keys from there on must be "
             f"known; if that fails, give {host.login.destination} another route in your ssh configuration"
@@ -120,7 +124,7 @@ def _explain_ssh(host: Host, errors: str) -> str:
     if "Could not resolve hostname" in errors:
         return f"ssh cannot find {host.login.host}; name each host as you do for ssh, or write local for this computer"
     if silence := _SILENCE.search(errors):
-        explanation = _explain_silence(host, tried=silence[1], port=silence[2])
+        explanation = _explain_silence(host, tried=silence["host"], port=silence["port"])
         if explanation:
             return explanation
     return f"cannot log in; try again once this works: ssh {host.login.destination}"
@@ -159,7 +163,7 @@ def _suggest_allowing_prompts(host: Host) -> str:
 
 
 def _explain_silence(host: Host, tried: str, port: str) -> str:
-    """Return why ssh got no answer from the name or address that it has `tried`, or "" if that isn't in the mesh.
+    """Return why ssh got no answer from `tried`, a name or an address in the mesh. Return "" for any other host.
 
     If this computer is a node, wesher writes each peer's name and overlay address into the hosts file. The entry stays
     while the peer is away, so ssh keeps trying the overlay address, and never asks the DNS for another.
@@ -172,15 +176,20 @@ def _explain_silence(host: Host, tried: str, port: str) -> str:
             f"otherwise its firewall or an access rule may be in the way, so run: sudo wesher why {peer.name}:{port}"
         )
 
+    fix = _suggest_outside_login(host, tried, is_in_hosts_file=bool(address_in_hosts_file))
+    if peer is not None:  # known, but not alive
+        return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {fix}"
+    if address_in_hosts_file:  # the entry has outlived its peer
+        return f"the name {tried} still points into the mesh, but has no tunnel here; {fix}"
+    return ""
+
+
+def _suggest_outside_login(host: Host, tried: str, *, is_in_hosts_file: bool) -> str:
+    """Return how to log in without the mesh, to a host that ssh has looked for under the name or address `tried`."""
     fix = (
         "to log in from outside the mesh, make the host's own address its ssh in the mesh file "
         f"(with add, you can write {host.name}=ADDRESS)"
     )
-    if address_in_hosts_file:
+    if is_in_hosts_file:
         fix += f" or, if the DNS knows it, run: sudo wesher release-name {tried}"
-
-    if peer is not None:
-        return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {fix}"
-    if address_in_hosts_file:
-        return f"the name {tried} still points into the mesh, but has no tunnel here; {fix}"
-    return ""
+    return fix

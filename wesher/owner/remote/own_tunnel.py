@@ -18,10 +18,10 @@ _ON_THE_INTERNET: Final = IPv4Address("198.51.100.1")
 
 
 def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> str:
-    """Return the cause and the fix if a guest's exit may have broken the login to `host`, or else "".
+    """Return the cause and the fix if this computer's own tunnel may have broken the login to `host`, or else "".
 
-    If this computer is a guest with its exit switched on, its internet traffic goes through the node that serves it.
-    `is_resolved` says whether ssh could look up the host's name. If it couldn't, the exit's DNS server may have failed.
+    This computer may be a guest with its exit switched on, so that its internet traffic goes through the node `via`
+    that serves it. Its DNS queries may then fail too: `is_resolved` says whether ssh could look up the host's name.
     """
     guest = _find_own_guest(inventory, _ON_THE_INTERNET)
     if guest is None:  # no exit is switched on
@@ -33,7 +33,8 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
     address = _resolve(first_hop) if is_resolved else None
     via = inventory.guests[guest].via
 
-    if address is not None:  # without an address, we can't rule the exit out
+    # With the first hop's address, we may be able to rule the exit out, or to blame it for certain.
+    if address is not None:
         if not _takes_exit(inventory, guest, address):
             return ""
         if _is_serving_node(host, inventory, via, first_hop_names=(first_hop, str(address))):
@@ -42,6 +43,7 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
                 f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
             )
 
+    # The exit is only a possible cause.
     return (
         f"your own tunnel may be in the way, because this computer sends its traffic through {via}, as the guest "
         f"{guest}; switch the tunnel off, and try again once this works: ssh {host.login.destination}"

@@ -34,19 +34,20 @@ class Passwords:
     def provide(self, host: Host, *, may_share: bool = True) -> None:
         """Give the host a password that its sudo accepts. Ask the user, unless one that we already have works.
 
-        The host may be in a group of destinations, the `sharers`, that are recorded as having the same password. If it
-        isn't, `may_share` lets the user reuse the password that they have typed last.
+        With `may_share`, the prompt offers to reuse the password that the user has typed last. It doesn't for a host
+        that is already recorded as sharing its password with a group.
 
         Raises WrongPassword if sudo rejects their answer, and HostError if there is no terminal, or if sudo fails for
         another reason.
         """
         destination = host.login.destination
-        sharers = self._find_sharers(destination)
+        sharers = self._find_sharers(destination)  # the destinations in its group, if it has one
         known_password = self._find_accepted([destination, *sharers])
         if known_password is not None:
             if self._try(host, known_password):
                 return
-            self._leave_group(destination)  # it has another password now
+            # The host's password has changed, so it no longer shares one with anybody.
+            self._leave_group(destination)
             sharers = []
 
         if may_share and not sharers:

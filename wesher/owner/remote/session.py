@@ -184,28 +184,30 @@ class Session:
     def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
         """Like `_probe`, but where a rate limit may have turned us away, pause and try those hosts again.
 
-        All hosts pause together, because they may share a limit that any attempt prolongs. With `any_will_do`, one
-        working login is enough (as for a revocation), so we stop as soon as we have one.
+        We give up once a long pause has helped no host. With `any_will_do` (as for a revocation), we also stop as soon
+        as one login works. All hosts pause together, because they may share a limit that any attempt prolongs.
         """
         probes = self._probe(names)
-        was_last_retry_futile = False
+        has_short_pause_failed = False
         while True:
             any_works = _has_any_connected(probes.values())
             limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
             if not limited or (any_will_do and any_works):
                 return probes
 
-            # A busy sshd only needs a short pause. A refusal or a futile retry suggests a firewall's rate limit.
+            # A busy sshd only needs a short pause. If a connection was refused, or a short pause hasn't helped, the
+            # likely cause is a firewall's rate limit, which needs a long one.
             is_any_refused = any(REFUSED.search(probes[name].errors) for name in limited)
-            is_long_pause = is_any_refused or was_last_retry_futile
+            is_long_pause = is_any_refused or has_short_pause_failed
             pause_s = RATE_LIMIT_S if is_long_pause else _BUSY_PAUSE_S
             self._wait_out_limit(limited, pause_s)
 
             new_probes = self._probe(limited)
             probes |= new_probes
-            was_last_retry_futile = not _has_any_connected(new_probes.values())
-            if was_last_retry_futile and is_long_pause:  # even the long pause has helped no host, so give up
+            has_pause_failed = not _has_any_connected(new_probes.values())
+            if has_pause_failed and is_long_pause:
                 return probes
+            has_short_pause_failed = has_pause_failed
 
     def _wait_out_limit(self, names: Sequence[str], pause_s: float) -> None:
         """Pause on behalf of these hosts, and then let every connection try again despite its last failure."""
@@ -258,14 +260,14 @@ class Session:
             if name in self.working:
                 dismissed.append(self.hosts.pop(name))
         for host in dismissed:
-            if not host.connection.is_borrowed:
+            if not host.connection.is_shared_with_user:
                 host.connection.close()
 
     def disconnect(self, keep: Collection[Connection] = ()) -> None:
         """Close all connections, apart from those to `keep`, and those that are borrowed from the user's own ssh."""
         closing = []
         for connection in self._connections:
-            if connection not in keep and not connection.is_borrowed:
+            if connection not in keep and not connection.is_shared_with_user:
                 closing.append(connection)
         with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
             list(pool.map(Connection.close, closing))

@@ -169,7 +169,8 @@ class Host:
         """
         script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
         try:
-            if may_ask:  # `run_as_user` would log in by itself, but never with the terminal
+            # `run_as_user` logs in on demand, but can't prompt the user. To allow prompts, log in beforehand.
+            if may_ask:
                 failure = self.connection.open(may_ask=True)
                 if failure is not None:
                     return failure
@@ -203,8 +204,8 @@ class Host:
         timeout_s += self.delay_s  # allow for a slow shell or sudo, as measured by `probe`
         try:
             if self.login.is_local:
-                # sudo's ticket (its cached authentication) only holds on our terminal. A background job keeps that
-                # terminal, whereas `exchange` would otherwise detach the command from it.
+                # `exchange` normally detaches a command from our terminal, but sudo's ticket (its cached
+                # authentication) is tied to that terminal. With `in_background`, the command stays attached.
                 return exchange(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)
             return self.connection.run(words, data, timeout_s, max_bytes)
         except Unresponsive as error:

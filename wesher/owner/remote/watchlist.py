@@ -152,17 +152,19 @@ class Watchlist:
     def _find_on_same_machine(self, host: Host) -> Suspect | None:
         """Return a suspect that certainly runs on the machine that `host` logs in to, if there is one.
 
-        Two ordinary nodes can't share a machine, so `host` must be a container (its login has a `wrapper`) or belong to
-        a second mesh (it has an `instance`). Suspects that are containers are ignored: an attacker who has taken over
-        a container doesn't necessarily control the machine around it.
+        We recognize the machine by its sshd: the suspect's login leads to the same one.
         """
-        if not (host.login.wrapper or host.login.instance):
+        # Only a node in a container (`wrapper`) or in a second mesh (`instance`) can share its machine with another.
+        may_share_machine = bool(host.login.wrapper or host.login.instance)
+        if not may_share_machine:
             return None
 
         endpoint = self._locate(host.connection.target)
         for suspect in self.suspects:
             login = suspect.login
-            if login is None or login.is_local or login.wrapper:
+            if login is None or login.is_local:  # it has no sshd to compare
+                continue
+            if login.wrapper:  # an attacker who controls a container doesn't necessarily control the machine around it
                 continue
             if endpoint.is_same_sshd(self._locate(Target(login.destination))):
                 return suspect
