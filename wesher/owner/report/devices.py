@@ -140,12 +140,14 @@ class Mesh:
     def summarise(self, devices: Collection[Device], limit: int) -> list[Label]:
         """Return at most `limit` labels: one for each device if they all fit, or else one for each family.
 
-        The families with the most of these devices come first, and any beyond the limit are dropped.
+        A family is a group in the file, or a stem such as `web*`. The families with the most of these devices come
+        first, and any beyond the limit are dropped.
         """
         if len(devices) > limit:
             groups = list(group_by(devices, lambda device: device.family).values())
         else:
-            groups = list(group_by(devices, lambda device: device).values())  # a device may be listed twice
+            # Each device is a group of its own. If it is listed twice, it still gets only one label.
+            groups = list(group_by(devices, lambda device: device).values())
         groups.sort(key=len, reverse=True)
 
         labels = []
@@ -199,11 +201,10 @@ class Mesh:
         if guest_net := self.inventory.guest_nets.get(name):
             node.subnets.pop(guest_net.net, None)  # the page shows the guests instead of their network
 
-        # Only the other nodes can tell us about one without a login, so it is down if they have never heard of it.
+        # Without a login, we depend on what the running nodes say. If none of them knows this node, it counts as down.
         has_login = self.inventory.nodes.get(name) is not None
-        has_any_reported = bool(self.running)
-        is_unheard_of = has_any_reported and member is None and not has_login
-        node.is_down = is_down or is_unheard_of
+        is_unknown_to_running_nodes = bool(self.running) and member is None
+        node.is_down = is_down or (is_unknown_to_running_nodes and not has_login)
         if node.is_down:
             node.level = Level.OFFLINE
             node.state = "offline"
@@ -229,22 +230,24 @@ class Mesh:
     def _add_guests(self, node: Device) -> Iterator[Device]:
         """Add and yield the guests that the file has for this node, and any others that it serves."""
         facts = self.survey.facts.get(node.name)
-        in_file = self.inventory.list_guests_of(node.name)
-        reported = {}
+        file_guests = self.inventory.list_guests_of(node.name)
+        served_guests = {}
         if facts:
-            reported = {guest.name.raw: guest for guest in facts.guests}
+            served_guests = {guest.name.raw: guest for guest in facts.guests}
 
-        for name in dict.fromkeys((*in_file, *reported)):  # without repetitions
+        unique_names = dict.fromkeys((*file_guests, *served_guests))
+        for name in unique_names:
             guest = self._add(name)
             guest.server = node
-            guest.served = reported.get(name)
-            if guest.served:
+            if name in served_guests:
+                guest.served = served_guests[name]
                 guest.address = guest.served.address
-                if not guest.served.is_from_file:  # it was added by hand, so the file's groups don't apply to it
+                if not guest.served.is_from_file:
+                    # Somebody has added it on the node by hand. The file's groups don't apply, even if its name fits.
                     guest.groups.clear()
             else:
-                guest.address = in_file[name].address
-            self._set_guest_state(guest, node, is_listed=name in in_file)
+                guest.address = file_guests[name].address
+            self._set_guest_state(guest, node, is_listed=name in file_guests)
             node.guests.append(guest)
             yield guest
 
@@ -333,8 +336,7 @@ def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
 def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, str]:
     """Return a guest's level and state, from the report of the node that should serve it.
 
-    `guest` is None if that node doesn't serve it. `link_age_s` is how long the node's interface for guests has been up,
-    or None if the interface is down or the node is too old to say.
+    `guest` is None if that node doesn't serve it. `link_age_s` is the uptime of its interface for guests, if known.
     """
     if guest is None:
         return Level.OFFLINE, "in the file, but not served"
@@ -342,13 +344,22 @@ def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, st
         return Level.OFFLINE, "expired"
 
     if guest.last_handshake_s is None:
-        if link_age_s is not None:  # there has been no handshake since the interface came up
-            return Level.OFFLINE, describe_absence(link_age_s)
-        node_reports_handshakes = bool(guest.address)  # an older node reports neither addresses nor handshakes
-        if node_reports_handshakes:
-            return Level.OFFLINE, "not connected"
-        return Level.UNKNOWN, "unknown"
-
+        return _judge_guest_without_handshake(guest, link_age_s)
     if guest.last_handshake_s < _SESSION_LIFETIME_S:
         return Level.OK, "connected"
     return Level.OFFLINE, f"last seen {format_duration(guest.last_handshake_s)} ago"
+
+
+def _judge_guest_without_handshake(guest: Guest, link_age_s: int | None) -> tuple[Level, str]:
+    """Return the level and state of a guest for which its node has reported no handshake.
+
+    `link_age_s` is how long the node's interface for guests has been up. It is None if the interface is down, or if the
+    node's version is too old to say.
+    """
+    if link_age_s is not None:  # the guest has been away for at least that long
+        return Level.OFFLINE, describe_absence(link_age_s)
+
+    is_node_too_old = not guest.address  # an old version reports neither addresses nor handshakes
+    if is_node_too_old:
+        return Level.UNKNOWN, "unknown"
+    return Level.OFFLINE, "not connected"

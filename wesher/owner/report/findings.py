@@ -151,20 +151,21 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
     A tunnel is blamed on the end that has more broken tunnels, which is the likelier cause. Nothing is yielded if the
     mesh has lost all its public nodes, because that already explains the broken tunnels.
     """
-    has_public_node = any(node.is_hidden is False for node in mesh.nodes.values())
-    are_only_hidden_nodes_up = all(node.is_hidden for node in mesh.up)
+    has_public_node = any(node.is_hidden is False for node in mesh.nodes.values())  # None would mean unknown
+    are_only_hidden_nodes_up = all(node.is_hidden for node in mesh.up)  # hidden: behind NAT or a firewall
     if has_public_node and are_only_hidden_nodes_up:
         return
 
     most_broken_first = sorted(mesh.up, key=lambda node: -len(_list_broken(node)))
-    reported_nodes: set[Device] = set()  # all their broken tunnels have been mentioned
+    earlier_nodes: set[Device] = set()
     for node in most_broken_first:
-        peers = [peer for peer in _list_broken(node) if peer not in reported_nodes]
+        # A broken tunnel to an earlier node is in that node's finding already.
+        peers = [peer for peer in _list_broken(node) if peer not in earlier_nodes]
         if len(peers) == 1:
             yield Finding(Level.WARNING, f"the tunnel between {node} and {peers[0]} is broken", [node, peers[0]])
         elif peers:
             yield Finding(Level.WARNING, f"broken tunnels to {abbreviate_list(peers)}", [node])
-        reported_nodes.add(node)
+        earlier_nodes.add(node)
 
 
 def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:

@@ -14,7 +14,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from wesher.owner.report.devices import Device, Level, Mesh, PathKind, group_by
 
-_MAX_UNFOLDED: Final = 10  # up to this many nodes, each has its own card
+_MAX_SMALL_MESH_NODES: Final = 10  # up to this many nodes, each has its own card
 _MAX_SINGLED_OUT: Final = 6  # nodes with their own cards for their broken paths, and as many for their roles
 _MAX_FAMILIES: Final = 12
 _MAX_TAGS: Final = 3  # for a card's guests, and again for its subnets
@@ -177,21 +177,21 @@ def _spread_vertically(cards: Sequence[Card], column_heights: Sequence[int], top
 def _group_into_cards(nodes: Sequence[Device]) -> list[list[Device]]:
     """Return the nodes of each card.
 
-    In a small mesh, each node has its own card. In a large one, that is only true of the notable nodes that
-    `_single_out` picks. The others are grouped by family (a group in the file, or a stem such as `web*`): each of the
-    largest families gets a card, and the rest share one. Nodes behind NAT never share a card with public ones.
+    Nodes may share a card with their family, which is a group in the file or a stem such as `web*`. Those behind NAT
+    (`is_hidden`) never share one with public nodes.
     """
-    singled_out = _single_out(nodes)
-    family_sizes = Counter(node.family for node in nodes if node not in singled_out)
+    is_small_mesh = len(nodes) <= _MAX_SMALL_MESH_NODES
+    notable_nodes = _single_out(nodes)
+    family_sizes = Counter(node.family for node in nodes if node not in notable_nodes)
     largest_families = dict(family_sizes.most_common(_MAX_FAMILIES))
 
     def choose_card(node: Device) -> Hashable:
         """Return a key that is equal for the nodes that share a card."""
-        if len(nodes) <= _MAX_UNFOLDED or node in singled_out:
-            return node
+        if is_small_mesh or node in notable_nodes:
+            return node  # a card of its own
         if node.family in largest_families:
-            return node.is_hidden, node.family
-        return node.is_hidden  # all remaining nodes, divided only by whether they are behind NAT
+            return node.is_hidden, node.family  # its family's card
+        return node.is_hidden  # the card for all smaller families
 
     return list(group_by(nodes, choose_card).values())
 
@@ -218,14 +218,14 @@ def _list_guest_tags(nodes: Sequence[Device]) -> list[Tag]:
     if len(guests) <= _MAX_TAGS:
         return [Tag(guest, str(guest), f"guest, {guest.state}", guest.level) for guest in guests]
 
-    best_level = min(guest.level for guest in guests)  # the levels are ordered from best to worst
-    if best_level is Level.UNKNOWN:
+    best_level = min(guest.level for guest in guests)  # from best to worst: OK (connected), OFFLINE, UNKNOWN, ...
+    if best_level is Level.UNKNOWN:  # "0 connected" would claim more than we know
         text = "unknown"
     else:
         connected_count = sum(guest.level is Level.OK for guest in guests)
         text = f"{connected_count} connected"
-    first_server = next(node for node in nodes if node.guests)
-    return [Tag(first_server, f"{len(guests)} guests", text, best_level)]
+    linked_node = next(node for node in nodes if node.guests)  # the tag links to the first node that has guests
+    return [Tag(linked_node, f"{len(guests)} guests", text, best_level)]
 
 
 def _list_subnet_tags(nodes: Sequence[Device]) -> list[Tag]:
@@ -251,16 +251,17 @@ def _draw_lines(cards: Sequence[Card]) -> list[Line]:
             card_numbers[node] = card.number
 
     path_counts: Counter[tuple[PathKind, int, int]] = Counter()
-    for node, start in card_numbers.items():
+    for node, node_card in card_numbers.items():
         for peer, path in node.paths.items():
-            end = card_numbers[peer]
-            # Both ends have the path. Count it at the end that comes first, by its card and then by its own number.
-            if (start, node.number) < (end, peer.number):
-                path_counts[path.kind, start, end] += 1
+            peer_card = card_numbers[peer]
+            # Each path is stored at both its ends. To count it once, take only the end that sorts first.
+            is_first_end = (node_card, node.number) < (peer_card, peer.number)
+            if is_first_end:
+                path_counts[path.kind, node_card, peer_card] += 1
 
     lines = []
-    for (kind, start, end), path_count in sorted(path_counts.items()):
-        lines.append(_draw_line(kind, cards[start], cards[end], path_count))
+    for (kind, start_card, end_card), path_count in sorted(path_counts.items()):
+        lines.append(_draw_line(kind, cards[start_card], cards[end_card], path_count))
     return lines
 
 

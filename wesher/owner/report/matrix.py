@@ -169,25 +169,29 @@ class Matrix:
         return may_be_invented, len(rows), column_count
 
     def _list_rows(self, node: Device, settings: Mapping[str, str]) -> Iterator[_Row]:
-        """Yield who can reach the node itself, and then each of its subnets.
+        """Yield a row that says who can reach the node itself, and then the rows for its subnets.
 
-        Rights may differ within a subnet. A smaller network inside it therefore gets a row of its own if a rule names
-        that network, or if it is in some guest's `reach` (the networks to which that guest's packets are forwarded).
+        Rights may differ within a subnet, so each part of it that has its own rights gets a further row.
         """
         rules = parse_rules(settings.get(ALLOW, ""))
         if not rules:
             rules = (AccessRule("*"),)  # it is wide open
         known_guests = KnownGuests.read(node.name, settings)
         node_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
-        yield _Row(None, self._judge(rules, known_guests, node_network))
+        yield _Row(subnet=None, cells=self._judge(rules, known_guests, node_network))
 
-        named_networks = [rule.destination for rule in rules if rule.destination is not None]
-        for reach in self._guests_by_reach:
-            named_networks += reach
+        networks_with_own_rights = self._list_networks_with_own_rights(rules)
         for subnet in node.subnets:
-            parts = [network for network in named_networks if _contains(subnet, network)]
+            parts = [network for network in networks_with_own_rights if _contains(subnet, network)]
             for destination in dict.fromkeys((subnet, *parts)):  # without repetitions
-                yield _Row(destination, self._judge(rules, known_guests, destination))
+                yield _Row(subnet=destination, cells=self._judge(rules, known_guests, destination))
+
+    def _list_networks_with_own_rights(self, rules: Iterable[AccessRule]) -> list[Network]:
+        """Return the networks that these rules name, and those to which some guest's packets are forwarded."""
+        networks = [rule.destination for rule in rules if rule.destination is not None]
+        for guest_networks in self._guests_by_reach:
+            networks += guest_networks
+        return networks
 
     def _judge(self, rules: Iterable[AccessRule], known_guests: KnownGuests, destination: Network) -> _Cells:
         """Return the ports of `destination` that one node's rules open to each node, and then to each guest."""
