@@ -124,16 +124,17 @@ class Ledger:
         self.check_name(name)
 
         # Refuse a second name for this key, because a node with two names would survive the revocation of one.
-        holders = {holder for signed_key, holder in self.list_names() if signed_key == key}
-        other_name = min(holders - {name}, default=None)
+        names_of_key = {signed_name for signed_key, signed_name in self.list_names() if signed_key == key}
+        other_name = min(names_of_key - {name}, default=None)  # the error names just one, the first in the alphabet
         if other_name:
             raise KeyInUse(name, Name(other_name))
 
-        # A node derives its gossip key from its WireGuard key, so it has only one. If we signed a second, whoever holds
-        # that could gossip in this node's name.
+        # A node derives its gossip key from its WireGuard key, so it has only one. An attacker could present the node's
+        # WireGuard key with a gossip key of their own. If we signed that pair, they could gossip in the node's name.
         for certificate in self.statements.certificates:
             has_other_gossip_key = certificate.public_key == public_key and certificate.gossip_key != gossip_key
-            if has_other_gossip_key and self.has_signed(certificate.chain[0]):
+            signed_certificate = certificate.chain[0]
+            if has_other_gossip_key and self.has_signed(signed_certificate):
                 raise CommandError(
                     f"the second half of this KEY does not belong to {Name(name)}; take it from the node itself"
                 )

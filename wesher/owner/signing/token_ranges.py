@@ -73,8 +73,8 @@ def _choose_free_range(
 ) -> Network:
     """Return a free range, which is one that none of the `other_tokens` overlaps. Raises CommandError if there is none.
 
-    We prefer the range that this prefix had last. Failing that, we try to avoid the ranges of other prefixes' `revoked`
-    tokens, whose nodes may still have tunnels somewhere. Avoiding the `used` networks has the lowest priority.
+    If possible, the prefix gets back the range of its latest `revoked` token. Otherwise we avoid other prefixes' former
+    ranges, whose nodes may still have tunnels somewhere, and then overlap as few of the `used` networks as we can.
     """
     own_former_ranges = []
     other_former_ranges = []
@@ -95,7 +95,7 @@ def _choose_free_range(
             "need, or pass a smaller --range that `wesher-owner invite --list` shows to be free"
         )
 
-    # A prefix gets its own range back even if it is in use, so that its nodes keep their addresses when they rejoin.
+    # Reuse a former range even if it overlaps `used`, so that the prefix's nodes keep their addresses when they rejoin.
     first_choice = free_ranges[0]
     if first_choice in own_former_ranges:
         return first_choice
