@@ -33,18 +33,23 @@ def find_served(entry: GuestEntry, hub: Facts) -> Guest | None:
 
 
 def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts]) -> Step:
-    """Return whether the guest's node serves it. `facts` are those of all nodes that have answered."""
-    for node in facts.values():
+    """Return the step that says whether the guest `name` is served by its hub, the node that its `entry` names.
+
+    `facts` are those of all nodes that have answered.
+    """
+    for node in facts.values():  # any node may know that the guest was revoked
         if entry.public_key in node.retired.keys or entry.address in node.retired.addresses:
             return broken(Fault.GUEST_REVOKED(name=name))
 
     hub = facts.get(entry.via)
-    served = None if hub is None else find_served(entry, hub)
+    served = None  # the hub's own record of this guest
+    if hub is not None:
+        served = find_served(entry, hub)
     expiry_step = _examine_expiry(name, entry, served)
     if expiry_step is not None:
         return expiry_step
 
-    if hub is None:
+    if hub is None:  # it hasn't answered
         return unknown(f"{name} is in the mesh file, but only {entry.via} knows whether it serves it")
     if served is None and hub.guests_problem:
         return unknown(f"{entry.via} cannot read its guests; see: wesher-owner status {entry.via}")

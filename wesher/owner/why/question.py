@@ -32,19 +32,12 @@ class Arguments(NamedTuple):
     def parse(cls, inventory: Inventory, source: str, target: str) -> Arguments:
         """Split and normalize the arguments. Raises CommandError for whatever the file alone shows to be wrong."""
         host, _, port_text = target.lower().rpartition(":")
-        try:
-            port = parse_port(port_text)
-        except ValueError:
-            port = 0  # invalid, so it gets the error below
-        if not host or not port:
+        port = _parse_port_if_valid(port_text)
+        if not host or port is None:
             raise CommandError("write DESTINATION:PORT with a port number from 1 to 65535, such as db1:5432")
 
         destination = _parse_destination(inventory, host)
-        if isinstance(destination, str):
-            is_guest = destination in inventory.guests
-        else:
-            is_guest = any(destination in guest_net.net for guest_net in inventory.guest_nets.values())
-        if is_guest:
+        if _belongs_to_guest(inventory, destination):
             raise CommandError(f"{host} belongs to a guest, and nothing can connect to one; name the guest first")
         return cls(source.lower(), destination, port)
 
@@ -54,6 +47,20 @@ class Arguments(NamedTuple):
         entrance = guest.via if guest else self.source
         nodes = [inventory.find_node(entrance), inventory.find_node(str(self.destination))]
         return [node for node in nodes if node]
+
+
+def _parse_port_if_valid(text: str) -> int | None:
+    try:
+        return parse_port(text)
+    except ValueError:
+        return None
+
+
+def _belongs_to_guest(inventory: Inventory, destination: Address | str) -> bool:
+    """Return whether `destination` is the name of a guest, or an address in a network for guests."""
+    if isinstance(destination, str):
+        return destination in inventory.guests
+    return any(destination in guest_net.net for guest_net in inventory.guest_nets.values())
 
 
 def _parse_destination(inventory: Inventory, host: str) -> Address | str:

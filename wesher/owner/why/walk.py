@@ -45,7 +45,7 @@ from wesher.owner.why.question import Question, find_advertised_subnet, list_nod
 
 _MAX_REPORTED_STEPS: Final = 16
 _MAX_TEXT_CHARS: Final = 1000
-_NO_CONNECTION: Final = 0  # in place of a port: test the path, but try no connection
+_PATH_ONLY: Final = 0  # in place of a port: test the path, but try no connection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,6 +181,7 @@ class Walk:
         yield Finding.of(hub, "guest", admission)
 
         if self.witnesses.get_running(hub) is None:
+            # The hub can't test anything, but the far end may still be able to.
             yield self.witnesses.explain_silence(hub)
             far = self._guess_far_end()
             if far is not None and far != hub:
@@ -190,9 +191,10 @@ class Walk:
         if admission.state is StepState.GOOD:
             yield from self._examine_way_to_hub(guest)
 
-        leg = self._cross_mesh(_NO_CONNECTION)  # an attempt by the hub would test its own rights, and not the guest's
+        # The hub only tests the path. If it also tried to connect, its own access rights would apply, not the guest's.
+        leg = self._cross_mesh(port=_PATH_ONLY)
         yield from leg.findings
-        if leg.end is not None:
+        if leg.end is not None:  # we know which node is at the far end
             yield from self._walk_far_end(leg.end)
 
     def _examine_way_to_hub(self, guest: GuestEntry) -> Iterator[Finding]:
@@ -208,7 +210,7 @@ class Walk:
     def _cross_mesh(self, port: int) -> Leg:
         """Have the first node on the path, which must be running, test its way to the destination.
 
-        It also tries to connect to `port`, unless that is `_NO_CONNECTION`.
+        It also tries to connect to `port`, unless that is `_PATH_ONLY`.
         """
         destination = self.question.destination
         if isinstance(destination, Member):
@@ -294,17 +296,25 @@ class Walk:
         if running is None:
             return
 
-        # If the destination is in a subnet that the hub has a route to, check that it forwards this guest there.
-        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
-        address = self.question.subnet_host
-        if served is not None and address is not None:
-            subnet = file_steps.find_routed_subnet(running, address)
-            if subnet is not None:
-                step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
-                yield Finding.of(hub, "reach", step)
-
-        if far != hub:  # otherwise its firewall is examined as that of the far end
+        yield from self._examine_subnet_access(guest, running)
+        if far != hub:  # if the hub is itself the far end, its firewall is examined later
             yield from self._examine_firewall(hub)
+
+    def _examine_subnet_access(self, guest: GuestEntry, running_hub: Running) -> Iterator[Finding]:
+        """Yield whether the hub lets the guest into the destination's subnet, if that step applies."""
+        hub = self.question.entrance.name
+        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
+        if served is None:  # the hub doesn't serve this guest
+            return
+        address = self.question.subnet_host
+        if address is None:  # the destination is a node
+            return
+        subnet = file_steps.find_routed_subnet(running_hub, address)
+        if subnet is None:  # the hub has no route there
+            return
+
+        step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
+        yield Finding.of(hub, "reach", step)
 
     def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
         """Return whether the node `far` routes its replies to the guest through the hub."""
