@@ -135,9 +135,10 @@ class _EndpointTest:
         return name_guests(self.inventory, self.host.name)
 
     def run(self) -> EndpointCheck:
-        """Have the node admit the probe, shake hands with its endpoint, and return what that says.
+        """Test whether the node's endpoint answers a WireGuard handshake from this computer, and return the result.
 
-        Raises HostError if the node doesn't admit the probe.
+        We shake hands as a throwaway peer, the probe, which the node admits for the length of the test. Raises
+        HostError if the request to admit the probe fails.
         """
         if self.is_avoided(self._endpoint.host):
             return _leave_unchecked(self._endpoint, "it may lead to a host that is being locked out")
@@ -147,7 +148,8 @@ class _EndpointTest:
 
         request = AdmitProbe(public_key=self._probe.public_key, preshared_key=self._probe.preshared_key)
         admission = self.host.ask(request, ProbeAdmission)
-        if admission.public_key is None:
+        node_key = admission.public_key
+        if node_key is None:  # the node only reports a key if its interface for guests is up
             text = (
                 f"its interface for guests is down or missing, which cuts off {self._guests}; run: wesher-owner apply"
             )
@@ -158,12 +160,13 @@ class _EndpointTest:
             if mismatch:
                 return EndpointCheck(Result.NOT_SERVED, mismatch)
 
-            self._try_addresses(admission.public_key, addresses)
+            self._try_addresses(node_key, addresses)
             if any(address in self._silent for address in addresses):
-                # If the node answers where ssh reaches it, its port is open, and the endpoint may lead elsewhere.
-                self._try_addresses(admission.public_key, login_addresses)
+                # Either the port is closed, or the endpoint leads to another machine. To tell which, also try the
+                # addresses at which ssh reaches the node.
+                self._try_addresses(node_key, login_addresses)
         finally:
-            with suppress(HostError):  # the node's timer removes the probe then
+            with suppress(HostError):  # if this fails, a timer on the node removes the probe
                 self.host.ask(DismissProbe(public_key=self._probe.public_key), Done)
         return self._judge(addresses)
 
@@ -222,7 +225,7 @@ class _EndpointTest:
 
     def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
         """Return the result for the endpoint, once `_try_addresses` has sorted each of its `addresses` into
-        `_answering`, `_silent` or `_skipped`."""
+        `_answering`, `_silent` or `_skipped`. Those may also hold addresses at which ssh reaches the node."""
         endpoint = self._endpoint
         if not addresses:
             text = (
@@ -237,7 +240,9 @@ class _EndpointTest:
             return self._judge_silence(silent[0], is_partial=is_partial)
 
         skip_reasons = [self._skipped[address] for address in addresses if address in self._skipped]
-        if not self._answering:  # no address is silent either, so all were skipped
+        # From here on, each address has either answered or been skipped.
+        are_all_skipped = not self._answering
+        if are_all_skipped:
             return _leave_unchecked(endpoint, skip_reasons[0])
         if self.host.login.is_local:
             text = f"the guest-endpoint {endpoint} answers on the node itself, but was not checked from outside"
@@ -250,8 +255,10 @@ class _EndpointTest:
     def _judge_silence(self, silent: Address, *, is_partial: bool) -> EndpointCheck:
         """Return the result for an endpoint whose address `silent` doesn't answer.
 
-        `is_partial` means that another of the endpoint's addresses does answer. `silent` only counts as a wrong address
-        if the node answers elsewhere, and nothing else can explain the difference.
+        `is_partial` means that another of the endpoint's addresses does answer.
+
+        The result is WRONG_ADDRESS if the node answers at some other address, and there is no harmless explanation for
+        the difference. Otherwise it is SILENT.
         """
         place = f"the guest-endpoint {self._endpoint}"
         if str(silent) != self._endpoint.host:
@@ -264,29 +271,29 @@ class _EndpointTest:
             )
             return EndpointCheck(Result.SILENT, text)
 
-        excuses = []  # harmless explanations for the silence, one for each address that answers
+        explanations = []
         for answering in self._answering:
-            excuse = _find_excuse(silent, answering, is_partial=is_partial)
-            if not excuse:
+            explanation = _find_harmless_explanation(silent, answering, is_partial=is_partial)
+            if explanation is None:
                 effect = "can cut off" if is_partial else "cuts off"
                 text = (
                     f"it answers a handshake at {answering}, but not at {place}, which {effect} {self._guests}; point "
                     "that address or name at this node, or change guest-endpoint"
                 )
                 return EndpointCheck(Result.WRONG_ADDRESS, text)
-            excuses.append(excuse)
+            explanations.append(explanation)
 
         text = f"it answers a handshake at {self._answering[0]}, but not at {place}, so {self._guests} may be cut off"
-        return EndpointCheck(Result.SILENT, f"{text}, unless {excuses[0]}")
+        return EndpointCheck(Result.SILENT, f"{text}, unless {explanations[0]}")
 
 
-def _find_excuse(silent: Address, answering: Address, *, is_partial: bool) -> str:
-    """Return how guests might reach the silent address although this computer only reaches the other, or ""."""
+def _find_harmless_explanation(silent: Address, answering: Address, *, is_partial: bool) -> str | None:
+    """Return how guests might reach the silent address although this computer only reaches the other, or None."""
     if is_private(answering) and not is_private(silent):
         return "the router only forwards that port from outside"
     if is_partial and silent.version != answering.version:
         return f"only this computer's IPv{silent.version} is at fault"
-    return ""
+    return None
 
 
 def _resolve(name: str) -> list[Address]:

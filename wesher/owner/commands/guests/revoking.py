@@ -90,9 +90,9 @@ def _list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
 
 
 def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
-    """Return the guests that the nodes have on record under a name that matches the patterns.
+    """Return the guests in the nodes' history that match the patterns, each with its serving node, or "" if unknown.
 
-    A guest that has been renamed since is only included if its present name matches too.
+    If a guest has been renamed, both its recorded name and its present name must match.
     """
     present_names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
     served_keys = {guest.public_key for _, guest in _list_served(facts)}
@@ -104,15 +104,17 @@ def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Col
         # every guest of the serving node would need a new configuration.
         if known.public_key in inventory.serving_keys:
             continue
-        name = present_names.get(known.public_key, known.name)
-        if not matches(patterns, known.name.raw) or not matches(patterns, name.raw):
+        if not matches(patterns, known.name.raw):
+            continue
+        present_name = present_names.get(known.public_key, known.name)
+        if not matches(patterns, present_name.raw):
             continue
 
         via = _find_hub(hubs, known.address)
         is_hub_unknown = not via
         if is_hub_unknown and known.public_key in served_keys:
             continue  # `_list_served` has a better entry for this guest, which names its serving node
-        guest = Guest(name=name, reach=(), address=known.address, public_key=known.public_key)
+        guest = Guest(name=present_name, reach=(), address=known.address, public_key=known.public_key)
         former.append(ServedGuest(via, guest))
     return former
 

@@ -344,26 +344,39 @@ class Serving:
         self._serve("preparing for guests", requests)
 
     def _make_preparation(self, plan: ServingPlan) -> ServeGuests | None:
-        """Return the request, if any, that starts or stops a node's interface before the settings change."""
+        """Return the request, if any, that starts or stops a node's guest interface before the settings change."""
         interface = plan.facts.guest_interface
         wanted_net = plan.wanted.net
         if interface and not interface.is_from_file:  # it was set up by hand
             return None
 
-        if wanted_net is None:
-            # The node is to stop serving guests. Its interface normally stays until the settings have changed, but
-            # must go now if another node takes over its network.
-            is_taken_over = interface is not None and self._overlaps_guest_net(interface.net)
-            if is_taken_over:
-                return plan.wanted  # a request without a net stops the interface
-            return None
+        if wanted_net is None:  # the node is to stop serving guests
+            return self._make_early_stop(plan)
+        return self._make_early_start(plan, wanted_net)
 
+    def _make_early_stop(self, plan: ServingPlan) -> ServeGuests | None:
+        """Return the request that stops a node's guest interface now, if another node takes over its network.
+
+        Otherwise return None, because the interface can stay until the settings have changed.
+        """
+        interface = plan.facts.guest_interface
+        is_taken_over = interface is not None and self._overlaps_guest_net(interface.net)
+        if is_taken_over:
+            return plan.wanted  # this request has no net, which stops the interface
+        return None
+
+    def _make_early_start(self, plan: ServingPlan, wanted_net: Network) -> ServeGuests | None:
+        """Return the request that starts a node's guest interface, or None if it is too early or unnecessary."""
         accepted_nets = list_routes(dict(plan.facts.settings), "accept-routes")
         if any(wanted_net.overlaps(net) for net in accepted_nets):
-            return None  # too early: until its settings change, it routes this network to the former serving node
-        if interface and interface.is_up and interface.net == wanted_net:
-            return None  # the interface is ready
-        # Start the interface, but admit no new guest before the settings have changed.
+            return None  # until its settings change, the node routes this network to the former serving node
+
+        interface = plan.facts.guest_interface
+        is_started_already = interface and interface.is_up and interface.net == wanted_net
+        if is_started_already:
+            return None
+
+        # Admit only the guests that can connect already. The others must wait until the settings have changed.
         return replace(plan.wanted, guests=tuple(plan.connected))
 
     def _overlaps_guest_net(self, net: Network) -> bool:
