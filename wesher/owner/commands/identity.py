@@ -56,7 +56,8 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
     refused or undone."""
     inventory = project.read_trusted().inventory
     name, login = _find_node(inventory, word)
-    new_name = _check_new_name(inventory, name, new_name or name)
+    new_name = new_name or name  # the node keeps its name if only its address changes
+    _check_new_name(inventory, name, new_name)
     project.read_trusted(_write_identity(name, new_name, address, login))  # stop now if the file can't take the edit
     if inventory.owners:
         check_is_owner(project.key, inventory)
@@ -64,7 +65,7 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
     with project.open_session() as session:
         session.log_in({name: login})
         before = session.one("reading its state", _await_identity, name, "nothing was changed")
-        node_has_owner = bool(before.public_key)  # only then does a key belong to its identity
+        node_has_owner = bool(before.public_key)  # a node without an owner reports no key here
         if node_has_owner and not inventory.owners:
             raise CommandError(f"{name} has an owner, but the mesh file has none; first run: wesher-owner init")
 
@@ -78,16 +79,18 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
             address=address,
             is_through_mesh=_is_through_mesh(host, before),
         )
+        fixed_address: Address | None  # the address to write into the file
         if inventory.owners:
-            after, address = change.run_signed(before, yes=yes)
+            after, fixed_address = change.run_signed(before, yes=yes)
         else:
             after = change.run_unsigned(before)
-        new_login = change.follow_login(before, address)
+            fixed_address = address  # None unless the user has typed one
+        new_login = change.choose_new_login(before, fixed_address)
         session.passwords.follow(login.destination, new_login.destination)
 
-    project.edit(_write_identity(name, new_name, address, new_login))
-    if address:
-        terminal.show(f"{new_name} is at {address}, which the file now fixes.")
+    project.edit(_write_identity(name, new_name, fixed_address, new_login))
+    if fixed_address:
+        terminal.show(f"{new_name} is at {fixed_address}, which the file now fixes.")
     else:
         terminal.show(f"{new_name} is at {after.address}.")
     if new_login != login:
@@ -106,15 +109,14 @@ def _find_node(inventory: Inventory, word: str) -> tuple[str, Login]:
     return name, login
 
 
-def _check_new_name(inventory: Inventory, name: str, new_name: str) -> str:
-    """Return `new_name`. Raises CommandError if it is invalid, or if the file has it for another node than `name`."""
+def _check_new_name(inventory: Inventory, name: str, new_name: str) -> None:
+    """Raise CommandError if `new_name` is invalid, or if the file has it for another node than `name`."""
     try:
         check_node_name(new_name)
     except ValueError as error:
         raise CommandError(str(error)) from None
     if inventory.find_node(new_name) not in (None, name):
         raise CommandError(f"the mesh file already has a node {new_name}; choose another name, or remove that node")
-    return new_name
 
 
 def _write_identity(name: str, new_name: str, address: Address | None, login: Login) -> Edit:
@@ -257,11 +259,12 @@ class IdentityChange:
             self._fail_as_undone(after)
         return after, self.address
 
-    def follow_login(self, before: Identity, address: Address | None) -> Login:
-        """Return the login to use after the change. It differs if ssh found the node by its former name or address.
+    def choose_new_login(self, before: Identity, new_address: Address | None) -> Login:
+        """Return the login to use after the change. If ssh finds the node by a name or an address that the change has
+        replaced, tell the user, and put the new one into the login.
 
-        `address` is the node's address after the change. It is None unless the user has typed or signed it: we don't
-        take a node's word for where to log in.
+        `new_address` is the address that the user has typed or signed, or else None. We don't use the address that
+        the node reports, because we don't take a node's word for where to log in.
         """
         login = self.host.login
         if not self.is_through_mesh:
@@ -269,19 +272,21 @@ class IdentityChange:
 
         name = self.host.name
         old_hostname = self.host.configuration.get("hostname", "")
-        uses_address = old_hostname == str(before.address)
-        uses_name = old_hostname.partition(".")[0].lower() == name.lower()
-        has_lost_address = uses_address and address != before.address
-        has_lost_name = uses_name and self.new_name != name
-        if not has_lost_address and not has_lost_name:
+        first_label = old_hostname.partition(".")[0]
+        is_found_by_address = old_hostname == str(before.address)
+        is_found_by_name = first_label.lower() == name.lower()
+        is_address_outdated = is_found_by_address and new_address != before.address
+        is_name_outdated = is_found_by_name and self.new_name != name
+        if not (is_address_outdated or is_name_outdated):
             return login
+
         terminal.say(f"ssh no longer finds it as {old_hostname}. If your ssh configuration mentions that, change it.")
 
-        if has_lost_address:
-            if address is None:
+        if is_address_outdated:
+            if new_address is None:  # we have no address that we can trust, so the user has to correct the login
                 return login
-            return _replace_hostname(login, old_hostname, str(address))
-        domain = old_hostname[len(name) :]
+            return _replace_hostname(login, old_hostname, str(new_address))
+        domain = old_hostname[len(name) :]  # what follows the name, with its leading dot
         return _replace_hostname(login, old_hostname, self.new_name + domain)
 
     # --- Where things stand
@@ -537,21 +542,29 @@ class IdentityChange:
         if self.is_through_mesh:  # the change breaks our connection, so each poll has to log in again
             host.connection.close()
             new_address = request.address or trial.address or before.address
-            poll: Callable[[], object] = partial(self._poll_through_mesh, [new_address, before.address])
+            possible_addresses = [new_address, before.address]  # the node may keep the change, or undo it
+            poll: Callable[[], object] = partial(self._poll_through_mesh, possible_addresses)
         else:
             poll = self._poll
 
-        activity = "restarting; it goes back by itself unless its tunnels work and this computer can log in"
         with noting(f"Unless it has heard from this computer, {host.name} goes back. In two minutes, run this again."):
-            try:
-                with terminal.step(host.name, activity, may_ask=host.needs_terminal):
-                    after = retry(IDENTITY_TIMEOUT_S, poll, _is_trial_over)
-            except HostError as error:
-                session.failures[host.name] = error
-                after = None
-            if not isinstance(after, Identity):  # polling has failed, or the node is still Trying after the timeout
-                raise CommandError(f"{host.name} does not answer")
-        return after
+            return self._await_outcome(poll)
+
+    def _await_outcome(self, poll: Callable[[], object]) -> Identity:
+        """Call `poll` until the node has kept or undone the change, and return the node's identity. Raises CommandError
+        if the node hasn't reported an outcome when time is up."""
+        host = self.host
+        activity = "restarting; it goes back by itself unless its tunnels work and this computer can log in"
+        try:
+            with terminal.step(host.name, activity, may_ask=host.needs_terminal):
+                answer = retry(IDENTITY_TIMEOUT_S, poll, _is_trial_over)
+        except HostError as error:
+            self.session.failures[host.name] = error
+            answer = None
+
+        if not isinstance(answer, Identity):  # the last poll has failed, or the node still answers with Trying
+            raise CommandError(f"{host.name} does not answer")
+        return answer
 
     def _poll(self) -> object:
         """Confirm to the node that we can still log in, and return its Identity, or Trying if it hasn't decided yet."""

@@ -277,8 +277,10 @@ def list_tokens(project: Project) -> None:
 def approve(project: Project, name: str, proof: str, address: Address | None, *, yes: bool) -> None:
     """Approve a node without logging in to it, and add it to the file.
 
-    `proof` is either the node's keys or their fingerprint. With a fingerprint, the keys come from the mesh, and it
-    doesn't matter which node supplies them. Raises CommandError if no such node is waiting, or if its address is taken.
+    `proof` is either the node's keys or their fingerprint. With a fingerprint, we look the keys up in the mesh. Any
+    node may supply them, because we check them against the fingerprint.
+
+    Raises CommandError if no such node is waiting, or if another node has its address.
     """
     file = project.read_trusted()
     inventory = file.inventory
@@ -292,7 +294,7 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
 
     def write_node(editor: Editor) -> None:
         if inventory.find_node(name) is None:
-            editor.set_value(name, "ssh", value=False)
+            editor.set_value(name, "ssh", value=False)  # a node without a login
 
     project.read_trusted(write_node)  # a file that can't be edited stops us before we sign
     with project.open_session() as session:
@@ -300,18 +302,17 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         signing = Signing.open(project.key, inventory, census.list_running(facts))
         net = signing.ledger.net
 
-        # A fingerprint is computed from the node's address as well as its keys. We expect the node to have the address
-        # that the user has typed, or else the default one for its name.
-        expected_address = address or derive(net, name.encode(), attempt=0)
+        # `expected_address` is where we take the node to be now. Its fingerprint depends on that address.
+        if address:
+            expected_address = address
+            approved_address = address
+        else:
+            expected_address = derive(net, name.encode(), attempt=0)  # the default for its name
+            approved_address = inventory.addresses.get(name.lower(), expected_address)  # the file may fix another
         public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, expected_address)
 
-        # We approve the typed address, or else the one that the file fixes for this name, or else the default one.
-        approved_address = address or inventory.addresses.get(name.lower(), expected_address)
         if approved_address == expected_address:
-            # `signing.approve` would also refuse another node's address. We check first, because our error suggests a
-            # command with a free address.
-            proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
-            _refuse_taken_address(signing, name, approved_address, proof_for_any_address)
+            _refuse_taken_address(signing, name, approved_address, _make_proof_for_any_address(proof, fingerprint))
         address_to_set = _find_address_to_set(net, name, expected_address, approved_address)
         signing.approve(name, public_key, gossip_key, approved_address, countersign=True)
 
@@ -341,9 +342,19 @@ def _find_keys(signing: Signing, name: str, fingerprint: str, address: Address) 
     )
 
 
+def _make_proof_for_any_address(proof: str, fingerprint: str) -> str:
+    """Return the `proof` in a form that fits any address. `fingerprint` is "" if the proof consists of the keys."""
+    if fingerprint:
+        return drop_address(fingerprint)
+    return proof
+
+
 def _refuse_taken_address(signing: Signing, name: str, address: Address, proof: str) -> None:
-    """Raise CommandError if the address is another node's. The error has the command that approves this node, with its
-    `proof`, at a free address."""
+    """Raise CommandError if the address is another node's.
+
+    `signing.approve` would refuse that address too. But this error also has the command that approves the node, with
+    its `proof`, at a free address.
+    """
     holder = signing.ledger.list_taken_addresses(name).get(address)
     if holder:
         arguments = f"{name} {proof} {signing.choose_address(name)}"

@@ -90,8 +90,8 @@ def find_losses(
 ) -> Losses:
     """Return what has stopped working, given the tunnels from `before` and `after` the latest change.
 
-    A rollout changes a few nodes at a time. `turn` has the nodes of the latest change. `changed` has all the nodes so
-    far that have kept their change, or may have.
+    A rollout changes the nodes in turns, a few at a time. `turn` has the nodes of the latest turn, including those that
+    have rolled back. `changed` has the nodes of all turns so far that have kept their change, or may have.
 
     A node that has vanished for reasons of its own, as when a laptop is closed, is `asleep`, and doesn't count as a
     loss. If a change may be why it has vanished, it is `doubtful`.
@@ -104,9 +104,10 @@ def find_losses(
     for name in vanished:
         if name in changed or name in turn:
             continue
-        witnesses = _list_witnesses(name, before, lost_peers)
-        # `changed` lacks the nodes of this turn that have rolled back. They have restarted too, so rule out both sets.
-        if _is_loss_unrelated(name, witnesses, suspects=changed) and _is_loss_unrelated(name, witnesses, suspects=turn):
+        former_peers = _list_former_peers(name, before, lost_peers)
+        is_unrelated_to_changes = _is_loss_unrelated(name, former_peers, suspects=changed)
+        # A node that has rolled back isn't in `changed`. But it has restarted in this turn, which can cost tunnels too.
+        if is_unrelated_to_changes and _is_loss_unrelated(name, former_peers, suspects=turn):
             asleep.add(name)
 
     unexplained_losses = {}
@@ -131,15 +132,19 @@ def _list_vanished(survey: Survey, silent: set[str], lost_peers: Mapping[str, se
     return {name for name in candidates if not survey.has_sign_of(name)}
 
 
-def _list_witnesses(name: str, before: Mapping[str, Tunnels], lost_peers: Mapping[str, set[str]]) -> dict[str, Tunnels]:
+def _list_former_peers(
+    name: str, before: Mapping[str, Tunnels], lost_peers: Mapping[str, set[str]]
+) -> dict[str, Tunnels]:
     """Return the nodes that have lost their tunnel to `name`, each with the tunnels that it had `before`."""
-    return {witness: before[witness] for witness, peers in lost_peers.items() if name in peers}
+    return {node: before[node] for node, peers in lost_peers.items() if name in peers}
 
 
-def _is_loss_unrelated(name: str, witnesses: Mapping[str, Tunnels], suspects: Collection[str]) -> bool:
-    """Return whether a node other than the `suspects` has lost a tunnel to `name` that depended on none of them.
-    `witnesses` are all the nodes that have lost it, with the tunnels that they had before."""
-    return any(witness not in suspects and tunnels.avoids(name, suspects) for witness, tunnels in witnesses.items())
+def _is_loss_unrelated(name: str, former_peers: Mapping[str, Tunnels], suspects: Collection[str]) -> bool:
+    """Return whether any of the `former_peers` has lost a tunnel to `name` in which the `suspects` had no part.
+
+    That peer must not be a suspect itself, and its tunnel must have worked without any suspect.
+    """
+    return any(peer not in suspects and tunnels.avoids(name, suspects) for peer, tunnels in former_peers.items())
 
 
 def _list_lost(before: Tunnels, after: Tunnels) -> set[str]:

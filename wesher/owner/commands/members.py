@@ -363,25 +363,24 @@ class _Judge:
 
 
 def _find_differing_setting(file: MeshFile, name: str, reported: ReportedRules) -> str | None:
-    """Return "allow", "guests" or "accept-routes", whichever setting of a member first differs from the file, or None.
-
-    The member reports a single digest of its rules and its guests. If that digest is wrong, we blame "guests" if we can
-    tell that the rules are right, and "allow" otherwise.
-    """
+    """Return the first setting in which a member differs from the file ("allow", "guests" or "accept-routes"), or None
+    if all three agree."""
     rules = tuple(file.select_rules(name))
     guests = tuple(file.select_guests(name))
 
+    # The member reports a single digest of its rules and its guests, so a mismatch may be due to either.
     if reported.digest != digest_rules(rules, guests):
-        has_right_rules_but_no_guests = reported.digest == digest_rules(rules)
+        has_right_rules_but_no_guests = reported.digest == digest_rules(rules, guests=())
         if has_right_rules_but_no_guests:
             return "guests"
 
         # If the file has no rules and the member opens every port, the two agree on the rules.
-        is_wide_open_as_in_file = reported.is_wide_open and not rules
-        if is_wide_open_as_in_file and reported.has_guests:
+        are_both_wide_open = reported.is_wide_open and not rules
+        if are_both_wide_open and reported.has_guests:
             return "guests"
-        return "allow"
+        return "allow"  # we can't tell which of the two differs, so we name the rules
 
+    # Of the accepted routes, only those that lead to the member's guests are compared.
     wanted_gateways = _find_guest_gateways(_list_file_routes(file, name), guests)
     actual_gateways = _find_guest_gateways(_list_reported_routes(reported), guests)
     if actual_gateways != wanted_gateways:

@@ -291,7 +291,8 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
     When an owner is removed, the nodes forget that owner's revocations, so a stolen machine could come back with its
     certificate.
 
-    Warn if such a key is still in use. The mesh has then never accepted the revocation, which may be a trap:
+    A key that is still in use is revoked too, but the user is warned before signing. The mesh as a whole has never
+    accepted that revocation, so the leaver may have set a trap:
 
     1. Most nodes have dropped the leaver as an owner already, but node A hasn't.
     2. The leaver revokes the key of a good node B. Only A accepts that revocation.
@@ -300,13 +301,16 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
     statements = signing.ledger.statements
     nodes = signing.nodes.values()
     labels = {member.public_key: f"{member.name}, as the nodes call it" for member in census.chain_members(nodes)}
+
     keys_in_use = {node.public_key for node in nodes}
     keys_in_use.update(approval.public_key for approval in statements.approvals.values())
 
     for key in leavers_statements.revoked:
-        if key in statements.revoked:
+        if key in statements.revoked:  # an owner who stays has revoked it too
             continue
-        fallback_label = labels.get(key, _REVOKED_BEFORE)  # shown if we know of no name that the key was signed for
+
+        # The user sees each key with the names that it was signed for. If we know of none, this label is shown instead.
+        fallback_label = labels.get(key, _REVOKED_BEFORE)
         signing.revoke(encode_key(key), unknown=fallback_label)
         if key in keys_in_use:
             signing.warnings.append(

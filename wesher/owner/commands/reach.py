@@ -107,17 +107,21 @@ def _has_other_machine(newcomers: Sequence[str], destination: str) -> bool:
 
 
 def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[str, Facts]) -> list[Destination]:
-    """Return everything that a newcomer might reach: the file's nodes, the tokens, and the remaining members."""
+    """Return everything that a newcomer might reach: the file's nodes, the tokens, the file's sections for some of a
+    token's nodes, and the other members that the nodes report."""
     inventory = file.inventory
     nodes = census.list_running(facts).values()
-    unsurveyed_members = {member.name.raw: member for member in census.list_others(nodes, facts)}
+    # These are the members for which we have no `facts`, only what the nodes report about them.
+    unsurveyed_members = {member.name.raw: member for member in census.list_others(nodes, known=facts)}
 
-    tokens = list_tokens(nodes, inventory)
-    tokens += [newcomer for newcomer in newcomers if newcomer.endswith("*")]
+    new_tokens = [newcomer for newcomer in newcomers if newcomer.endswith("*")]
+    tokens = list_tokens(nodes, inventory) + new_tokens  # patterns such as "web-*"
 
     # A section can give some of a token's nodes other settings than the rest, so it is a destination of its own.
     narrower_sections = [pattern for pattern in file.patterns if matches(tokens, pattern)]
-    labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}  # how each name is shown
+
+    # `labels` maps each destination's name to the text that is shown for it.
+    labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}
 
     # A member needs an entry of its own if it advertises subnets, or if no token's pattern stands for it.
     for name, member in unsurveyed_members.items():
@@ -126,7 +130,9 @@ def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[
 
     destinations = []
     for name, label in labels.items():
-        advertised = unsurveyed_members[name].subnets if name in unsurveyed_members else ()
+        advertised: Sequence[Network] = ()
+        if name in unsurveyed_members:
+            advertised = unsurveyed_members[name].subnets
         destinations.append(Destination(name, label, facts.get(name), advertised))
     return destinations
 
@@ -151,15 +157,14 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
     in_file = _read_rights(file_settings, destination.advertised, inventory)
 
     if facts is None:  # we can only go by the file
-        in_force = upcoming = in_file
+        in_force = in_file
+        upcoming = in_file
     else:
-        after_restart = dict(facts.settings)  # the saved settings
-        resets = dict.fromkeys(facts.from_file, "")  # `apply` resets what an earlier version of the file has set
-        after_apply = after_restart | resets | file_settings
-        in_force = _read_rights(read_settings_in_force(facts), (), inventory)
-        upcoming = _read_rights(after_restart, (), inventory) | _read_rights(after_apply, (), inventory)
+        in_force = _read_rights(read_settings_in_force(facts), advertised=(), inventory=inventory)
+        upcoming = _read_upcoming_rights(facts, file_settings, inventory)
 
-    for right, names in (in_force | upcoming).items():
+    all_rights = in_force | upcoming
+    for right, names in all_rights.items():
         if right not in in_force:
             deviation = "not in force yet"
         elif right not in in_file:
@@ -168,6 +173,19 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
             deviation = ""
         groups = _find_groups(right.pattern, names, inventory)
         yield Row(right, groups, deviation, is_in_file=right in in_file)
+
+
+def _read_upcoming_rights(facts: Facts, file_settings: dict[str, str], inventory: Inventory) -> Rights:
+    """Return the rights that a node will grant after a restart, together with those after the next `apply`."""
+    saved_settings = dict(facts.settings)
+
+    # `apply` first resets whatever an earlier version of the file has set, and then adds the file's present settings.
+    resets = dict.fromkeys(facts.from_file, "")
+    applied_settings = saved_settings | resets | file_settings
+
+    after_restart = _read_rights(saved_settings, advertised=(), inventory=inventory)
+    after_apply = _read_rights(applied_settings, advertised=(), inventory=inventory)
+    return after_restart | after_apply
 
 
 def _read_rights(settings: Mapping[str, str], advertised: Sequence[Network], inventory: Inventory) -> Rights:

@@ -158,7 +158,9 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     leaving_logins = {name: login for name, login in list_logins(inventory).items() if name in targets.node_words}
     with project.open_session() as session:
         session.log_in(leaving_logins, any_will_do=True)
-        session.survey(leaving_logins)  # this sets aside any login that leads to another node
+        # We don't need the facts. But the survey marks a login as failed if the wrong node answers there, so that we
+        # won't stop wesher on that node.
+        session.survey(leaving_logins)
         if inventory.owners:
             revoked = _Revocation(project, session, inventory, targets, cut_off).run(consent)
         else:
@@ -200,7 +202,8 @@ def _confirm_without_owners(consent: Consent, names: Sequence[str]) -> Revoked:
 def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
     """Sort the user's words into those that may stand for nodes and those that may stand for guests.
 
-    A group, such as `@phones`, counts for both: for the file's nodes that match its patterns, and for such guests.
+    A name that the file doesn't list may be either, so it goes into both lists. A group, such as `@phones`, stands for
+    both the file's nodes and the guests that match its patterns.
     """
     groups = []
     names = []
@@ -215,12 +218,21 @@ def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> T
         group_patterns += expand_word(inventory, group)
     reviewed_patterns = _list_reviewed_patterns(project, groups)  # the same groups, as the user has last trusted them
 
-    # A name may be a node's unless the file lists it as a guest, and a guest's unless the file lists it as a node. So
-    # an unknown name goes into both lists. But one that ends in `*` is a token's pattern, and never a guest's.
-    node_words = [name for name in names if name.lower() not in inventory.guests]
-    node_words += [node for node in inventory.nodes if matches(group_patterns, node) and node not in names]
-    guest_names = [name for name in names if name not in inventory.nodes and not name.endswith("*")]
-    return Targets(node_words, guests=guest_names + group_patterns, reviewed=guest_names + reviewed_patterns)
+    node_words = []
+    guest_names = []
+    for name in names:
+        if name.lower() not in inventory.guests:
+            node_words.append(name)
+        is_token = name.endswith("*")
+        if name not in inventory.nodes and not is_token:
+            guest_names.append(name)
+
+    group_nodes = [node for node in inventory.nodes if matches(group_patterns, node) and node not in names]
+    return Targets(
+        node_words=node_words + group_nodes,
+        guests=guest_names + group_patterns,
+        reviewed=guest_names + reviewed_patterns,
+    )
 
 
 def _list_reviewed_patterns(project: Project, groups: Iterable[str]) -> list[str]:
@@ -349,13 +361,14 @@ class _Revocation:
     def run(self, consent: Consent, *, is_stolen: bool = False) -> Revoked:
         """Find out what the targets stand for, ask the user, and lock it all out.
 
-        A node that is being revoked must not learn a sudo password. So this doesn't log in to it, and takes its host
-        out of any group of hosts that share a password. If the device `is_stolen`, we also avoid other logins that may
-        lead to or through its host. Raises CommandError if the user declines, or the revocation can't be made.
+        If the targets are stolen devices (`is_stolen`), avoid every login that may lead to or through one of them.
+        Raises CommandError if the user declines, or the revocation can't be made.
         """
         record = self._read_record()
         target_names = _find_targets(record, self.inventory, self.targets.node_words)
 
+        # A node that is being revoked must not learn a sudo password. So we only log in to the nodes that stay, and
+        # take each target's host out of any group of hosts that share a password.
         logins = list_logins(self.inventory)
         staying_logins = {name: login for name, login in logins.items() if name not in target_names}
         for name in target_names.intersection(logins):
@@ -367,8 +380,7 @@ class _Revocation:
         facts = self._survey(staying_logins)
         plan = self._plan(facts)
 
-        # This list leaves out the guests, because the plan now says exactly which of them are revoked.
-        leaving_nodes = list_suspects(self.inventory, record, target_names)
+        leaving_nodes = list_suspects(self.inventory, record, target_names)  # with the addresses that each may have
         self._protect_own_logins(leaving_nodes, plan.guests)
 
         if plan.signing is None:
@@ -387,12 +399,12 @@ class _Revocation:
         return self.project.key.read_record(require_net(self.inventory))
 
     def _survey(self, logins: Mapping[str, Login]) -> dict[str, Facts]:
-        """Log in, and return the nodes' facts.
+        """Log in to the nodes that stay, and return their facts, along with those of any nodes that are being removed.
 
         If a node's agent fails, or the node is being removed, we only get what root can read without the agent.
         """
         session = self.session
-        # Under `remove`, the session starts out with the nodes that are being removed. Under `revoke`, it is empty.
+        # `remove` has already added the nodes that it removes to the session. Under `revoke`, this list is empty.
         leaving_nodes = list(session.hosts)
 
         session.log_in(logins, any_will_do=True)
@@ -406,7 +418,7 @@ class _Revocation:
 
         reached_leaving = [name for name in leaving_nodes if session.hosts[name].is_logged_in]
         leaving_facts, _ = session.try_each(read_roots_facts, reached_leaving)
-        return leaving_facts | facts
+        return leaving_facts | facts  # if a node is in both, `facts` wins
 
     def _collect_facts(self, names: Collection[str]) -> dict[str, Facts]:
         """Return these nodes' facts. Where that fails after the login, settle for what root can read by itself."""
@@ -463,26 +475,34 @@ class _Revocation:
     def _prepare_signing(
         self, facts: Mapping[str, Facts], guests: Sequence[ServedGuest]
     ) -> tuple[Signing | None, list[str]]:
-        """Return an empty batch of signatures, and those of the target words that stand for nodes, keys or tokens.
+        """Find out which target words stand for nodes, keys or tokens, and open a batch to sign their revocations.
 
-        Return `None, []` if there are no such words, because revoking the `guests` takes no signature.
-        Raises CommandError for a word that stands for nothing, because a typo must change nothing.
+        Return the batch, which is still empty, and those words. If only `guests` are revoked, which takes no signature,
+        return `None, []`. Raises CommandError for a word that stands for nothing, because a typo must change nothing.
         """
-        key = self.project.key
-        guest_names = {served.guest.name.raw.lower() for served in guests}
-        candidates = self.targets.node_words  # the words that may stand for nodes, though some may be guests' names
-        non_guest_words = [word for word in candidates if word.lower() not in guest_names or _is_key(word)]
-
-        is_owner = key.exists and key.read_public().key in self.inventory.owner_keys
+        owner_key = self.project.key
+        is_owner = owner_key.exists and owner_key.read_public().key in self.inventory.owner_keys
+        candidates = self.targets.node_words  # some of these may turn out to be guests' names
         if not candidates:
             return None, []
-        are_all_guests = not non_guest_words
-        if are_all_guests and not is_owner:  # only an owner could revoke a node that has the same name as a guest
+
+        guest_names = {served.guest.name.raw.lower() for served in guests}
+
+        def is_guest_name(word: str) -> bool:
+            return word.lower() in guest_names and not _is_key(word)
+
+        # A node may have been approved under the same name as a guest. That name then stands for both devices, but only
+        # an owner can revoke the node.
+        are_all_guest_names = all(is_guest_name(word) for word in candidates)
+        if are_all_guest_names and not is_owner:
             return None, []
 
-        signing = Signing.open(key, self.inventory, census.list_running(facts))
-        # A guest's name stands for a node too, if a node has been approved under the same name.
-        node_words = [word for word in candidates if word in non_guest_words or signing.ledger.find_keys(word)]
+        signing = Signing.open(owner_key, self.inventory, census.list_running(facts))
+        node_words = []
+        for word in candidates:
+            is_only_a_guest = is_guest_name(word) and not signing.ledger.find_keys(word)
+            if not is_only_a_guest:
+                node_words.append(word)
         if not node_words:
             return None, []
 
@@ -505,8 +525,9 @@ class _Revocation:
 
         for host, path in self.session.observe_paths().items():
             source = guest_names.get(path.source, str(path.source))
-            may_be_cut_off = source in self.cut_off or str(path.source) in self.cut_off
-            if outage.cuts(path) and host not in leaving and not may_be_cut_off:
+            user_allows_cut_off = source in self.cut_off or str(path.source) in self.cut_off
+            must_keep_working = host not in leaving and not user_allows_cut_off
+            if outage.cuts(path) and must_keep_working:
                 raise CommandError(
                     f"nothing was changed, because that would cut off your own login to {host}, from {source}; log in "
                     f"another way or, if you mean it, add: --cut-off {source}"
@@ -603,18 +624,21 @@ def _check_can_revoke(signing: Signing, node_words: Sequence[str], *, has_guests
 
 
 def _ask_about_guests_and_keys(consent: Consent, guests: GuestRevocation, signing: Signing) -> bool:
-    """Ask the user to confirm the revocation of the `guests` and of the keys in `signing`, in a single question.
+    """Ask the user to confirm the revocation of the `guests` and, if possible in the same question, of the keys in
+    `signing`. Return whether the question has covered the keys.
 
-    Return True if the user has agreed to the signatures, and False if the question was only about the guests. Raises
-    CommandError if the user declines, or if there are no guests and no node would accept our signature.
+    Raises CommandError if the user declines, or if there are no guests and no node would accept our signature.
     """
-    if not guests.guests:
-        # Don't ask for a signature that no node would accept. If there are guests, `_revoke_keys` checks this later,
-        # so that the error doesn't keep them from being cut off.
+    has_guests = bool(guests.guests)
+    if not has_guests:
+        # Don't ask for a signature that no node would accept. With guests, this error would keep them from being cut
+        # off, so `_revoke_keys` makes the check later.
         signing.check_is_obeyed(signing.nodes.values())
-    elif signing.warnings and consent.yes:
-        # --yes covers the guests, but never a signature with a warning. A joint question would therefore keep the
-        # guests connected until the user answers. So confirm just the guests now, and the signatures afterwards.
+
+    # --yes confirms the guests, but never a signature that comes with a warning. A joint question would keep the guests
+    # connected until the user answers. So in that case, confirm just the guests now, and ask about the keys afterwards.
+    must_ask_despite_yes = consent.yes and bool(signing.warnings)
+    if has_guests and must_ask_despite_yes:
         consent.require_for_devices(guests, signing=None)
         return False
 
@@ -725,14 +749,17 @@ def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_
     def has_lost_all_keys(name: str) -> bool:
         return ledger.find_keys(name) <= revoked_keys
 
-    locked_out = []  # the names of nodes, and the patterns of tokens
+    locked_out_names = []  # the names of nodes, and the patterns of tokens
     for key, name in ledger.list_names():
-        if key in keys and has_lost_all_keys(name):
-            locked_out.append(name)
-    _warn_if_ignored(session, signing, locked_out)
+        is_revoked_now = key in keys
+        if is_revoked_now and has_lost_all_keys(name):
+            locked_out_names.append(name)
+    _warn_if_ignored(session, signing, locked_out_names)
 
-    # A node that matches a revoked token's pattern stays in the mesh if it has a valid key of its own.
-    return [node for node in signing.inventory.nodes if matches(locked_out, node) and has_lost_all_keys(node)]
+    # Find the file's nodes among those names and patterns. A node that matches a revoked token's pattern may also have
+    # a valid key of its own, and then stays in the mesh. So check each node's keys too.
+    matching_nodes = [node for node in signing.inventory.nodes if matches(locked_out_names, node)]
+    return [node for node in matching_nodes if has_lost_all_keys(node)]
 
 
 def _warn_if_ignored(session: Session, signing: Signing, locked_out: Sequence[str]) -> None:
@@ -780,8 +807,8 @@ def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:
 def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
     """Return the nodes and tokens that the `words` stand for, as far as that can be told without asking any node.
 
-    Warn of a word that we can't identify. It may stand for a node that the file lists under another name. We would not
-    know to stay away from that node, and would log in to it.
+    Warn of a word that we can't identify. The word may stand for a node that the file lists under another name, and we
+    would then log in to the very node that is being revoked.
     """
     targets: set[str] = set()
     for word in words:
@@ -789,13 +816,16 @@ def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str
         aliases = {record.names[key] for key in keys if key in record.names}  # the names that the device has had
         aliases.add(word)
 
+        # Add the file's nodes that go by one of these aliases, and then the names and patterns that the file lacks.
         listed_nodes = {node for node in inventory.nodes if matches(aliases, node)}
-        unlisted_names = {alias for alias in aliases if not _is_key(alias) and not inventory.find_node(alias)}
-        targets |= listed_nodes | unlisted_names
+        targets.update(listed_nodes)
+        names = [alias for alias in aliases if not _is_key(alias)]
+        targets.update(name for name in names if not inventory.find_node(name))
 
         is_token = any(alias.endswith("*") for alias in aliases)
-        is_revoked_already = bool(keys) and keys <= record.revoked
-        if not listed_nodes and not is_token and not is_revoked_already:
+        is_revoked_already = bool(keys) and keys.issubset(record.revoked)
+        is_identified = bool(listed_nodes) or is_token or is_revoked_already
+        if not is_identified:
             terminal.warn(
                 f"{Name(word)} is not in the file that you have trusted. If it is a node, it may have one of the "
                 "logins, and ask for a sudo password; if the file is out of date, first update it and run: "
