@@ -143,7 +143,7 @@ class LocalNode:
         self.keys = keys
         self.subnets: Sequence[AdvertisedSubnet] = ()
         self._advertised_fingerprints = keys.fingerprints
-        self._unanswered = 0  # the bitmap of the peers that don't answer handshakes
+        self._unanswered = 0  # the peers that don't answer handshakes, for `NodeMeta.unanswered`
 
         self._node = node
         self._gossip = gossip
@@ -153,7 +153,8 @@ class LocalNode:
         self._format_timer: asyncio.TimerHandle | None = None
 
         self._file = file
-        self._address_before_option = address_before_option  # None unless an option sets the advertised address
+        # While an option sets the advertised address, this keeps the one that the node last chose by itself.
+        self._address_before_option = address_before_option
         self._known_nodes = known_nodes
         self._recorded_addresses: set[tuple[str, Address]] = set()  # where members answered, at the last save
         self._changed = asyncio.Event()

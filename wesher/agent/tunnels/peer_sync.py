@@ -438,6 +438,7 @@ class PeerSync:
         formerly_marked_names = self._marked_names
         self._marked_names = {*subnets, *deferred_names}
 
+        # A peer needs a look if it was replaced, may lose a mark, or may gain one.
         has_news = False
         for name in {*replaced_peers, *formerly_marked_names, *self._marked_names}:
             peer = self._wanted.get(name)

@@ -136,6 +136,7 @@ class Ingress:
 
         rules          this node's access rules, which say what should get through
         asserted       the mesh file's must-allow assertions, whose ports are checked like those of the rules
+        has_owner      whether the mesh has an owner; like `is_gateway`, it affects how a closed firewall is reported
         is_in_force    whether the node already enforces `rules`; if not, no fix suggests relying on them
         """
         if self.drops_replies:
@@ -145,7 +146,7 @@ class Ingress:
         host_rules = [rule for rule in (*rules, *asserted) if _opens_this_host(rule)]
         if is_filtering and not host_rules:  # no node is meant to reach this host
             return
-        if not self.is_readable:
+        if not self.is_readable:  # the firewalls' rules couldn't be listed
             yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
 
         rules_in_force = rules if is_in_force else ()

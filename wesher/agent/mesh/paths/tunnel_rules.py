@@ -369,8 +369,9 @@ def _reopen_to_returned_peer(tunnel: Tunnel, around: Surroundings, delay_s: floa
 
 def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
     """Move a tunnel whose path drops full-sized packets to one that may be wider, if there is one. Between a public and
-    a hidden node, that is left to the hidden one, because only it has addresses to try."""
-    tunnel.narrow.leaves_at = inf
+    a hidden node, that is left to the hidden one, because only it has addresses to try. `is_hidden` is about this node,
+    and the peer is hidden if it advertises no address."""
+    tunnel.narrow.leaves_at = inf  # stop the timer that has led to this call
     reach = tunnel.reach
     current = tunnel.endpoint
     if current is None or tunnel.is_in_doubt:
