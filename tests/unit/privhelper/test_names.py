@@ -14,8 +14,10 @@ from unittest import mock
 import pytest
 
 from privhelper.addressing import derive
+from privhelper.names import Names
 from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, NAME, Op, Peer, Topic, Violation
+from privhelper.record import NAMES_LINE_BYTES, Record
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import (
@@ -771,3 +773,13 @@ def test_invented_names_do_not_flood_the_file_when_the_service_stops() -> None:
     helper.stop(is_service=True)
     assert len(helper.lines) == 2 + 2
     assert helper.lines >= lines_of(B)
+
+
+def test_a_name_that_has_lost_its_address_does_not_release_its_successor_when_it_returns() -> None:
+    names = Names(STATIC, hosts=None, record=Record(None, NAMES_LINE_BYTES))
+    names.claim(A)
+    names.claim(replace(B, overlay_addr=A.overlay_addr))
+    names.claim(replace(A, overlay_addr=C.overlay_addr))
+
+    name_by_address = {address: entry.name for address, entry in names.entries.items()}
+    assert name_by_address == {A.overlay_addr: B.name, C.overlay_addr: A.name}
