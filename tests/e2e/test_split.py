@@ -379,7 +379,6 @@ def test_agent_and_helper_can_have_the_same_options(node: Node) -> None:
     assert status(node)["node"]["wireguard_port"] == 51821
 
 
-@pytest.mark.guards("F-24")
 def test_the_next_agent_gets_a_new_key_if_the_last_one_has_sent_bye(node: Node) -> None:
     """BYE removes everything and ends the helper. Then its service manager starts another one."""
     start_wireguard(node)

@@ -51,7 +51,7 @@ def send_until_closed(agent: HostileAgent) -> ConnectionClosed:
             return end
 
 
-@pytest.mark.guards("T-19", "F-15")
+@pytest.mark.guards("T-19")
 @pytest.mark.parametrize(
     ("rounds", "request_"),
     [

@@ -91,7 +91,6 @@ def test_a_new_node_cannot_offer_a_key_that_is_revoked_or_anothers(desk: Desk) -
         assert desk.run("add web2")[::3] == (1, [])
 
 
-@pytest.mark.guards("F-124")
 def test_a_key_cannot_get_a_second_gossip_key(desk: Desk) -> None:
     _, web1 = desk.own("db1", "web1")
     assert desk.run(f"approve web1 {encode_key(web1.key)}{encode_key(make_key())}")[::3] == (1, [])

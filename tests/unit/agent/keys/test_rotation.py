@@ -252,7 +252,6 @@ def test_a_node_encrypts_with_a_new_key_when_all_members_have_it(monkeypatch, is
 
 
 @in_event_loop
-@pytest.mark.guards("F-112")
 async def test_with_an_owner_neither_a_rotation_nor_a_members_record_changes_the_keys():
     """A stolen node could otherwise give a laptop a key that no honest member has."""
     node = OwnedNode(approve_me())
