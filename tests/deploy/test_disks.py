@@ -109,6 +109,23 @@ def test_nodes_are_blocked_at_boot_even_if_the_overlay_net_is_in_a_drop_in(machi
     assert "WESHER_OVERLAY_NET=100.64.0.0/16 in /etc/default/wesher" in machine.run_ok("journalctl", "-u", AGENT)
 
 
+@pytest.mark.parametrize(
+    ("subnet", "is_blocked"),
+    [("192.168.7.0/24", True), ("10.1.2.0/24", True), ("10.0.0.0/7", False)],
+    ids=["outside the overlay net", "inside it", "around it"],
+)
+def test_each_valid_accepted_subnet_is_blocked_before_the_network_comes_up(
+    machine: Machine, reboot: Reboot, subnet: str, is_blocked: bool
+) -> None:
+    prepare_node(machine)
+    machine.write("/etc/default/wesher", f"WESHER_OVERLAY_NET=10.0.0.0/8\nWESHER_ACCEPT_ROUTES={subnet}\n")
+
+    blocked = reboot(machine).run_ok("cat", "/run/blocked")
+
+    assert KNOWN_NODE in blocked
+    assert (subnet in blocked) == is_blocked
+
+
 def build_image(machine: Machine, commands: str, machine_id: str = FIRST_BOOT) -> str:
     """Run commands in a chroot of the machine's own disk, which has no /proc and an empty /run, and return their
     output."""

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from privhelper.hosts import make_banner
 from privhelper.options import AcceptedSubnet, Pinned
-from wesher.common.config.options import NODE_NAME_OPTION, OPTIONS_BY_NAME
+from wesher.common.config.options import NODE_NAME_OPTION, OPTIONS_BY_NAME, contains_overlay_net
 from wesher.common.config.start_options import StartOptions, build_pinned
 from wesher.common.host.files import identify_file, umask
 from wesher.common.host.programs import run_program
@@ -83,7 +83,7 @@ def block_known_addresses() -> None:
         build_pinned(node_name="", options=defaults),
         overlay_net=net,
         interface=recorded_interface,
-        accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
+        accept_routes=tuple(route for route in routes if not contains_overlay_net(route.network, net)),
     )
     _block_addresses(pinned, key_dir, is_net_known=is_net_known)
 

@@ -826,5 +826,10 @@ def check_subnets(option_name: str, networks: Sequence[Network], overlay_net: Ne
                 f"--{option_name}: {network} and the overlay net {overlay_net} differ in IP version; use a subnet of "
                 "the same version"
             )
-        if network.prefixlen <= overlay_net.prefixlen and network.overlaps(overlay_net):
+        if contains_overlay_net(network, overlay_net):
             raise ValueError(f"--{option_name}: {network} contains the overlay net {overlay_net}; use a smaller subnet")
+
+
+def contains_overlay_net(network: Network, overlay_net: Network) -> bool:
+    """Return whether `network` is too wide for a subnet route. One that lies inside the overlay net is fine."""
+    return network.prefixlen <= overlay_net.prefixlen and network.overlaps(overlay_net)
