@@ -169,6 +169,9 @@ def _checksum(content: bytes) -> bytes:
 
 def _parse_invitation(fields: Any) -> Invitation:
     """Return the invitation in a token's array. Raises ValueError or TypeError if an item is missing or invalid."""
+    if not isinstance(fields, list):  # a map with enough keys would pass the next line
+        raise TypeError
+
     _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *optional = fields
     if not contacts:
         raise ValueError

@@ -151,6 +151,7 @@ def test_an_invalid_name_for_the_new_node_is_refused(name):
     )
 )
 @example([0, 1, 0, 0, 0, 0, 1, 0, 0, 0, 0])  # a name prefix without an address range
+@example(dict.fromkeys("abcdefghijk"))  # as many keys as a token has items
 def test_any_other_content_is_refused(content):
     """No content causes another error."""
     with pytest.raises(ValueError, match="the token is incomplete"):
