@@ -402,6 +402,8 @@ def _ask(
         return _Failure(errno.EBUSY)
     if not isinstance(message, kinds) or message == request:  # an echo service returns the request itself
         return _Failure(NOT_WESHER)
+    if isinstance(message, PushPull) and not message.nodes:  # every node lists at least itself
+        return _Failure(NOT_WESHER)
     return _Answer(make_endpoint(ip.packed, contact.port), message)
 
 

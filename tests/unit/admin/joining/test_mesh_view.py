@@ -17,8 +17,10 @@ from tests.unit.real_helper import OWNER
 from wesher.admin.joining import mesh_view
 from wesher.admin.joining.mesh_view import NOT_WESHER, MeshView, _query_mesh
 from wesher.common.config.options import Contact
+from wesher.common.wire.codec import encode
 from wesher.common.wire.keyring import Keyring
 from wesher.common.wire.knock import DoorAnswer
+from wesher.common.wire.messages import PushPull
 from wesher.common.wire.stream import encrypt_stream
 
 DB, WEB, NEW = Other("db"), Other("web", has_token=True), Other("new")
@@ -69,6 +71,12 @@ def test_a_malformed_answer_costs_only_that_contact() -> None:
     db = DoorAnswer(DB.certificate.chain)
     view = look_at(bytes(db)[:1], bytes(db)[:-1], db)
     assert (view.failures, list_contacts(view)) == ((NOT_WESHER, NOT_WESHER), [("db", ip_address("127.0.0.3"))])
+
+
+def test_an_empty_member_list_costs_only_that_contact() -> None:
+    empty_list = encode(PushPull(join=True, nodes=()))
+    view = look_at(empty_list, DoorAnswer(DB.certificate.chain))
+    assert (view.failures, list_contacts(view)) == ((NOT_WESHER,), [("db", ip_address("127.0.0.2"))])
 
 
 @pytest.mark.parametrize(
