@@ -65,6 +65,15 @@ def test_on_a_terminal_the_operator_gives_the_public_address(invitation: dict[st
     assert not terminal.has_drawn(b"works only in the network")
 
 
+def test_an_agent_that_offers_no_contact_gets_one_error_and_no_token(
+    invitation: dict[str, Any], ask_daemon: Run
+) -> None:
+    invitation["contacts"] = []
+    code, out, err = ask_daemon("invite")
+    assert (code, out) == (1, "")
+    assert len(err.splitlines()) == 1
+
+
 def test_enter_is_the_answer_of_a_machine_without_a_public_address(
     invitation: dict[str, Any], terminal: Terminal
 ) -> None:

@@ -240,7 +240,8 @@ class ContactAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InvitationData:
-    """The answer to `wesher invite`. Its settings are never trusted, only compared with the configured ones."""
+    """The answer to `wesher invite`. Its settings are never trusted, only compared with the configured ones. Raises
+    ValueError if it has no contacts."""
 
     PATH: ClassVar = "/invitation"
 
@@ -255,6 +256,10 @@ class InvitationData:
     hidden: bool
     dns_names: tuple[Annotated[str, _validate_dns_name], ...]
     port_contacts: tuple[Annotated[Contact, parse_shared_contact], ...] = ()  # those in --join with another port
+
+    def __post_init__(self) -> None:
+        if not self.contacts:  # an honest agent offers at least its own address
+            raise ValueError("no contacts")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
