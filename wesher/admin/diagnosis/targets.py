@@ -406,6 +406,8 @@ def _probe_host(target: Endpoint) -> Step | None:
     except OSError:
         return None
     elapsed_ms = (time.monotonic() - began) * 1000
+    if is_host_only:
+        return good(f"{target.ip} responded in {elapsed_ms:.1f} ms")
     return good(f"{target.ip} responded on port {target.port} in {elapsed_ms:.1f} ms")
 
 

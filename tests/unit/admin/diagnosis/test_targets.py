@@ -5,6 +5,9 @@ from __future__ import annotations
 import socket
 from ipaddress import ip_address
 
+import pytest
+
+from wesher.admin.diagnosis import targets
 from wesher.admin.diagnosis.targets import examine_own_service
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Fault
@@ -41,3 +44,15 @@ def test_a_udp_service_is_neither_good_nor_broken() -> None:
         placeholder.bind(("127.0.0.9", 0))
         server.bind(placeholder.getsockname())
         assert examine(server).state is StepState.UNKNOWN
+
+
+def test_a_host_that_ignores_pings_but_accepts_the_probe_is_reported_without_a_port(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(targets, "measure_round_trip", lambda _: None)
+    with socket.create_server(("127.0.0.9", 0)) as server:
+        monkeypatch.setattr(targets, "DISCARD_PORT", server.getsockname()[1])
+        step = targets._probe_host(Endpoint(ip_address("127.0.0.9"), 0))
+    assert step is not None
+    assert step.state is StepState.GOOD
+    assert "port" not in step.text
