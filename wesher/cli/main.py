@@ -31,9 +31,6 @@ _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 _DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
 
-_OWNER_COMMANDS: Final = ("approve", "revoke")
-_OWNER_INVITE_OPTIONS: Final = ("--for", "--range", "--expires", "--list", "--owner-key")
-
 _COMMANDS_THAT_KEEP_ROOT: Final = ("guest", "join", "leave", "service", "set", "uninstall")
 """These change the host after the agent has answered. All others drop root before they read its answer."""
 
@@ -119,13 +116,10 @@ class DefaultAgentGroup(click.Group):
     """A command group that runs `agent` if no command is named, as the Go wesher does."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse `args`, with `agent` inserted if they name no command. Raises UsageError if they are meant for
-        wesher-owner."""
+        """Parse `args`, with `agent` inserted if they name no command."""
         is_completing = ctx.resilient_parsing
         if is_completing and not args:  # the first word may still become a command
             return super().parse_args(ctx, args)
-        if not is_completing:
-            _refuse_owner_command(args)
         return super().parse_args(ctx, _put_command_first(args))
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -142,21 +136,6 @@ class DefaultAgentGroup(click.Group):
         agent_items = agent.shell_complete(click.Context(agent, parent=ctx), incomplete)
         items_by_word = {item.value: item for item in agent_items + group_items}  # both offer --help, for example
         return list(items_by_word.values())
-
-
-def _refuse_owner_command(args: Sequence[str]) -> None:
-    """Raise UsageError, naming the right program, if `args` are meant for wesher-owner."""
-    if args and args[0] == "help":
-        args = args[1:]
-    if not args:
-        return
-
-    command, *options = [word.partition("=")[0] for word in args]
-    is_owners_invite = command == "invite" and any(option in _OWNER_INVITE_OPTIONS for option in options)
-    if command in _OWNER_COMMANDS or is_owners_invite:
-        raise click.UsageError(
-            f"only wesher-owner does this, on the computer that has the owner's key; see: wesher-owner {command} --help"
-        )
 
 
 def _put_command_first(args: list[str]) -> list[str]:
