@@ -39,7 +39,7 @@ class Difference(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TrustFile:
-    """The entry for one `mesh_file` in the trust file at `path`. The methods raise CommandError for bad JSON."""
+    """The entry for one `mesh_file` in the trust file at `path`. The methods raise CommandError if it is damaged."""
 
     path: str
     mesh_file: str  # its absolute path
@@ -47,11 +47,11 @@ class TrustFile:
     def read(self) -> Inventory:
         """Return what is trusted of the mesh file, which is empty if the user has never reviewed it."""
         entry = self._read_all().get(self.mesh_file)
-        return Inventory() if entry is None else _parse_entry(entry)
+        return Inventory() if entry is None else self._parse(entry)
 
     def list_all(self) -> list[Inventory]:
         """Return what is trusted of each mesh file."""
-        return [_parse_entry(entry) for entry in self._read_all().values()]
+        return [self._parse(entry) for entry in self._read_all().values()]
 
     def save(self, inventory: Inventory) -> None:
         """Trust `inventory` in place of what was trusted of the mesh file before."""
@@ -65,7 +65,16 @@ class TrustFile:
         try:
             return dict(json.loads(read_text(self.path) or "{}"))
         except (ValueError, TypeError):
-            raise CommandError(f"{self.path} is damaged; delete it, and run: wesher-owner trust") from None
+            raise self._make_damage_error() from None
+
+    def _parse(self, entry: dict[str, Any]) -> Inventory:
+        try:
+            return _parse_entry(entry)
+        except (AttributeError, KeyError, TypeError, ValueError):
+            raise self._make_damage_error() from None
+
+    def _make_damage_error(self) -> CommandError:
+        return CommandError(f"{self.path} is damaged; delete it, and run: wesher-owner trust")
 
 
 def _format_entry(inventory: Inventory) -> dict[str, Any]:
@@ -96,16 +105,16 @@ def _format_guest(guest: GuestEntry) -> list[object]:
 
 
 def _parse_entry(entry: dict[str, Any]) -> Inventory:
-    """Undo `_format_entry`. An older entry may lack the groups and everything about guests."""
+    """Undo `_format_entry`. Raises one of several built-in errors if the entry has another form."""
     net = ip_network(entry["overlay-net"]) if entry["overlay-net"] else None
     owners = [OwnerEntry.parse(line) for line in entry["owners"]]
     nodes = {name: _parse_login(fields) for name, fields in entry["logins"].items()}
-    guests = {name: _parse_guest(fields) for name, fields in entry.get("guests", {}).items()}
+    guests = {name: _parse_guest(fields) for name, fields in entry["guests"].items()}
     return Inventory(
         net=net,
         owners=owners,
         publisher=entry["publisher"],
-        groups=entry.get("groups", {}),
+        groups=entry["groups"],
         nodes=nodes,
         guest_nets=_parse_guest_nets(entry),
         guests=guests,
@@ -113,9 +122,9 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
 
 
 def _parse_guest_nets(entry: dict[str, Any]) -> dict[str, GuestNet]:
-    guest_keys = {name: parse_public_key(key) for name, key in entry.get("guest-keys", {}).items()}
+    guest_keys = {name: parse_public_key(key) for name, key in entry["guest-keys"].items()}
     guest_nets = {}
-    for name, (net, endpoint) in entry.get("guest-nets", {}).items():
+    for name, (net, endpoint) in entry["guest-nets"].items():
         guest_nets[name] = GuestNet(IPv4Network(net), Contact(*endpoint), guest_keys.get(name))
     return guest_nets
 
