@@ -2,7 +2,7 @@
 
 The nodes know this too, but they may be compromised. Each line is one decision:
 
-    net NET                    the lines that follow are about this mesh; those before the first are about any
+    net NET                    the lines that follow are about this mesh
     signed NAME ADDRESS KEY
     signed PREFIX* RANGE KEY   a token
     revoked KEY
@@ -85,9 +85,9 @@ class OwnerRecord:
 
 
 def parse_record(text: str, net: Network) -> OwnerRecord:
-    """Return the decisions in `text` that are about the mesh `net`, or about any mesh."""
+    """Return the decisions in `text` that are about the mesh `net`."""
     record = OwnerRecord()
-    is_relevant = True
+    is_relevant = False
     for line in text.splitlines():
         if line.startswith("net "):
             is_relevant = line == f"net {net}"
