@@ -194,7 +194,7 @@ def test_a_laptop_opens_only_a_few_carriers_and_reaches_the_other_servers_throug
 def test_no_carrier_is_opened_to_a_node_that_does_not_offer_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A Go node has no flags at all, and an older relay has only the other one."""
+    """A Go node has no flags at all. This relay has only the other one."""
     monkeypatch.setattr(local_node, "CARRIER_FLAG", 0)
     trip = Trip(cluster, blocks_udp=False)
     trip.hotel.blocks_udp = True

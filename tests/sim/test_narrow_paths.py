@@ -167,7 +167,7 @@ def test_an_idle_ipv6_overlay_reports_a_narrow_line_until_it_is_repaired(
     assert_no_problems(world)
 
 
-@pytest.mark.parametrize("trouble", ["loss", "icmp", "older peer"])
+@pytest.mark.parametrize("trouble", ["loss", "icmp", "Go peer"])
 def test_nothing_else_is_taken_for_a_narrow_path(
     cluster: Cluster, trouble: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,7 +175,7 @@ def test_nothing_else_is_taken_for_a_narrow_path(
     one, other = add(world, Kind.PUBLIC, IPV4), add(world, Kind.PUBLIC, IPV4)
     if trouble == "icmp":
         get_site(one).line = Line(1400, 1400, reports=True)
-    if trouble == "older peer":
+    if trouble == "Go peer":
         monkeypatch.setattr(SizeTester, "on_probe", lambda *_: None)
     world.set_up()
     if trouble == "loss":

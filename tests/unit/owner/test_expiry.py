@@ -49,7 +49,7 @@ class Office:
         return json.loads(self.desk.run(f"{words} --json").out)
 
     def downgrade_hub(self) -> None:
-        """An older release ignores the fields that it doesn't know."""
+        """Boot the hub into a kernel that can't expire guests. At worst, it then serves them without a limit."""
 
         def answer_as_older(answer: object) -> object:
             self.hub1.guests = [replace(guest, expires_at=None) for guest in self.hub1.guests]
@@ -165,10 +165,10 @@ def test_the_guest_that_carries_a_login_only_expires_earlier_if_it_is_named(offi
     assert office.list_served()["carl"] == datetime.fromisoformat(expires).timestamp()
 
 
-@pytest.fixture(params=["an older release", "a slow clock"])
+@pytest.fixture(params=["an old kernel", "a slow clock"])
 def unreliable(office: Office, request: pytest.FixtureRequest) -> Office:
     """The hub would serve carl for too long."""
-    if request.param == "an older release":
+    if request.param == "an old kernel":
         office.downgrade_hub()
     else:
         office.hub1.clock_lag_s = 30 * DAY_S

@@ -235,7 +235,7 @@ class Facts:
     guests_problem: Text = ""  # why the last four fields may be incomplete, with the fix
     guest_link_age_s: int | None = None  # WireGuard remembers no earlier handshake of a guest; None while it is down
     missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
-    can_expire_guests: bool = False  # a release without this field would ignore `Guest.expires_at`
+    can_expire_guests: bool = False  # its kernel and nftables can enforce `Guest.expires_at`
     clock_skew_s: int = 0  # from `GetFacts.sent_at`, in either direction
     ingress: Ingress | None = None
     running: Running | None

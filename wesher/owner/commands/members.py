@@ -524,7 +524,7 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
     has_not_reported_rules = finding.silence is not None
     if has_not_reported_rules:
         yield _Fix(
-            "its wesher may be too old or not approved, its firewall may drop the question, or another node may have "
+            "it may not be approved, its firewall may drop the question, or another node may have "
             "advertised a false address for it; to learn more, run there:",
             ("sudo wesher status --check",),
         )

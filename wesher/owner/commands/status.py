@@ -118,7 +118,7 @@ class Survey:
     def find_subjects(self, name: str) -> dict[str, set[str]]:
         """Return, by the text of each of a node's problems, the other nodes that it is about.
 
-        A problem that names no other node is left out, and so are all those of an older node, which doesn't say.
+        A problem that names no other node is left out.
         """
         health = self.health.get(name)
         if health is None:

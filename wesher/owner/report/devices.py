@@ -344,22 +344,9 @@ def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, st
         return Level.OFFLINE, "expired"
 
     if guest.last_handshake_s is None:
-        return _judge_guest_without_handshake(guest, link_age_s)
+        if link_age_s is None:
+            return Level.OFFLINE, "not connected"
+        return Level.OFFLINE, describe_absence(link_age_s)  # the guest has been away for at least that long
     if guest.last_handshake_s < _SESSION_LIFETIME_S:
         return Level.OK, "connected"
     return Level.OFFLINE, f"last seen {format_duration(guest.last_handshake_s)} ago"
-
-
-def _judge_guest_without_handshake(guest: Guest, link_age_s: int | None) -> tuple[Level, str]:
-    """Return the level and state of a guest for which its node has reported no handshake.
-
-    `link_age_s` is how long the node's interface for guests has been up. It is None if the interface is down, or if the
-    node's version is too old to say.
-    """
-    if link_age_s is not None:  # the guest has been away for at least that long
-        return Level.OFFLINE, describe_absence(link_age_s)
-
-    is_node_too_old = not guest.address  # an old version reports neither addresses nor handshakes
-    if is_node_too_old:
-        return Level.UNKNOWN, "unknown"
-    return Level.OFFLINE, "not connected"

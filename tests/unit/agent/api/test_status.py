@@ -201,7 +201,7 @@ def test_an_endpoint_that_is_only_being_tried_is_no_direct_path():
     [(None, None, "go 0.3"), (AddressClaim(0, 0), None, None), (AddressClaim(0, 0), "1.2.3", "1.2.3")],
 )
 def test_a_member_has_the_version_that_it_announces(claim, announced, version):
-    """Older versions announce none. For a Go node, the form of its metadata shows the version."""
+    """A node whose metadata is full announces none. For a Go node, the form of its metadata shows the version."""
     meta = encode(NodeMeta(IPv4Address("10.0.0.7"), key("b"), MetaFormat.V03, claim, version=announced))
     assert status(member("b", meta=meta))["peers"][0]["version"] == version
     assert list_members(member("b", meta=meta))[0]["version"] == version

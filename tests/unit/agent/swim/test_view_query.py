@@ -133,7 +133,7 @@ def test_a_failed_view_query_shows_whether_the_other_node_was_connected(is_conne
     ],
 )
 def test_an_answer_without_a_report_differs_from_a_report_without_tunnels(state, handshakes):
-    """Go nodes and older versions send no report. Other extension messages in the answer are ignored."""
+    """Go nodes send no report. Other extension messages in the answer are ignored."""
     node = make_node_with("b")
     number = start_query(node)
     node.receive_stream(StreamData(number, stream(PushPull(False, (entry("b", 2),), state))), START)

@@ -154,7 +154,6 @@ def test_the_longest_metadata_of_a_gateway_have_room_in_a_message(address: Addre
 
 @pytest.mark.parametrize("entry", WITHOUT_OWNER, ids=lambda entry: f"{entry['form']}-{entry['address']}")
 def test_the_longest_metadata_of_a_node_without_an_owner_are_the_expected_bytes(entry: dict[str, str]) -> None:
-    """They were recorded before there were owners."""
     keys = (b"aaaa", b"bbbb", b"cccc", b"dddd")
     own = ip_address(entry["address"]), KEY, MetaFormat(entry["form"]), AddressClaim(3, 200_000_000)
 
@@ -463,7 +462,7 @@ def test_a_message_of_more_than_127_bytes_has_a_longer_length() -> None:
     assert decode(encode(longest)) == longest
 
 
-def test_a_node_without_fingerprints_announces_the_bytes_of_older_versions() -> None:
+def test_a_node_without_fingerprints_sends_no_count_of_them() -> None:
     """The extension ends with the claim."""
     assert CLAIMED in encode(NodeMeta(V4, KEY, MetaFormat.V03, AddressClaim(3, 7)))
     assert encode(NodeMeta(V4, KEY, MetaFormat.V03, AddressClaim(3, 7))).endswith(CLAIMED + b"\0")

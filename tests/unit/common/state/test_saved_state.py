@@ -603,8 +603,7 @@ def test_all_cluster_keys_are_read_again() -> None:
     assert json.loads(render_state(CHANGED))["ClusterKey"] == base64.b64encode(SECOND).decode()
 
 
-def test_a_cluster_with_its_first_key_has_the_file_of_older_versions() -> None:
-    """So its nodes can go back to such a version."""
+def test_a_cluster_with_its_first_key_saves_nothing_about_rotations() -> None:
     assert render_state(SavedState(KEY, (), None, keys=ClusterKeys.from_key(KEY))) == render_state(
         SavedState(KEY, (), None)
     )
