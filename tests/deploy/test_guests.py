@@ -11,7 +11,7 @@ import pytest
 from tests.deploy.lan import ADDRESS, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import start_pair
-from tests.deploy.releases import LATER, ROOT, RUN, Layers
+from tests.deploy.releases import ROOT, RUN, Layers
 from tests.lab import Lab, until
 from tests.lab.guests import FILE, LINK, connect
 from tests.lab.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
@@ -74,7 +74,7 @@ def test_guests_have_access_after_each_boot(
 
 
 @pytest.mark.guards("F-199")
-def test_a_wireguard_go_that_serves_guests_as_root_is_reported_and_ends_with_an_upgrade(machine: Machine) -> None:
+def test_a_wireguard_go_that_serves_guests_as_root_is_reported(machine: Machine) -> None:
     def is_served_by_root() -> bool:
         sockets = machine.run_ok("ss", "-lunpe", "sport = 51821")
         assert ":51821" in sockets
@@ -87,7 +87,3 @@ def test_a_wireguard_go_that_serves_guests_as_root_is_reported_and_ends_with_an_
     machine.run_ok("sh", "-ec", f"systemctl daemon-reload; systemctl restart {SERVICE}")
     assert is_served_by_root() or LINK in machine.run_ok("ip", "link", "show", "type", "wireguard")
     assert ("runs as root" in machine.run("wesher", "status", "--check").out) == is_served_by_root()
-
-    assert RUN.install(machine, LATER).status == 0
-    assert not is_served_by_root()
-    assert "runs as root" not in machine.run("wesher", "status", "--check").out

@@ -359,13 +359,11 @@ def _start_or_sync_link() -> None:
 
 
 def renew_service() -> None:
-    """Bring the service's drop-in up to date after an installation. The link is only restarted if its wireguard-go runs
-    as root. Raises UserError if the drop-in can't be written, or systemctl fails."""
+    """Bring the service's drop-in up to date after an installation, without restarting the link. Raises UserError if
+    the drop-in can't be written, or systemctl fails."""
     if os.path.exists(_DROP_IN):
         _write_drop_in("wesher")  # the installer itself runs from a directory that won't last
         _run("systemctl", "daemon-reload")
-        if _is_served_by_root():
-            _run("systemctl", "try-restart", SERVICE)
 
 
 def _is_served_by_root() -> bool:
