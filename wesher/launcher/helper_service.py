@@ -279,7 +279,7 @@ def _open_hosts_file(pinned: Pinned) -> int | None:
 
 
 def _check_no_other_helper(path: str) -> None:
-    """Raise LaunchError if something listens on `path`, or if we may not connect to find out."""
+    """Raise LaunchError if something listens on `path`, or if we may not connect to check."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
         try:
             probe.connect(path)

@@ -361,7 +361,7 @@ def find_broken_tunnels(
         elif proof.works:
             continue
         elif status.node.hidden:
-            # This node is behind NAT, so the cause may be its own network, the peer's port or a relay. To find out
+            # This node is behind NAT, so the cause may be its own network, the peer's port or a relay. To tell
             # which, each tunnel has to be examined, so every peer gets a fault of its own.
             fault = Fault.RELAYED_SILENT if peers[name].is_hidden else Fault.TUNNEL_DOWN
             yield StatusFault(fault(name=name), examined=name)

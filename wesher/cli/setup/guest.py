@@ -385,7 +385,7 @@ def _list_next_steps(guest: Guest, link: GuestsLink, port: int, *, has_picture: 
     if guest.has_exit:
         web_ports = " and ".join(map(str, WEB_PORTS))
         yield (
-            f"At this node's own public address, the exit leads only to ports {web_ports}, "
+            f"At this node's own public address, the guest reaches only ports {web_ports}, "
             "because a node can't see which ports its cloud's firewall keeps closed."
         )
 

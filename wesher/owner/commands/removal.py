@@ -880,7 +880,7 @@ def _find_keys(signing: Signing, word: str) -> Collection[str]:
 
 
 def _explain_unknown_token(inventory: Inventory, pattern: str) -> str:
-    """Return the error for a pattern that is no token's. The user may have meant the devices that it matches."""
+    """Return the error for a pattern that no token has. The user may have meant the devices that it matches."""
     devices = [name for name in (*inventory.nodes, *inventory.guests) if matches([pattern], name)]
     fix = "see: wesher-owner invite --list"
     if devices:

@@ -163,7 +163,7 @@ class Host:
         return ["sudo", "-n", "env", *words], data
 
     def probe(self, *, may_ask: bool) -> Outcome:
-        """Open the connection that all later commands share, and find out how to become root.
+        """Open the connection that all later commands share, and learn how to become root.
 
         If that works, the outcome's exit status is a value of `Root`. ssh only gets the terminal if it `may_ask`.
         """

@@ -420,7 +420,7 @@ class Paths:
     ) -> set[Path]:
         """Add the usable relays among `relay_keys` to `_relays`, and return the paths that lead through them.
 
-        A relay is usable if this node's tunnel to it is direct. To find that out, this method updates the tunnels to
+        A relay is usable if this node's tunnel to it is direct. To learn that, this method updates the tunnels to
         the relays, and also moves the tunnels in `keys_to_update` off narrow paths, which drop full-sized packets.
         """
         # Update the tunnel to each relay, which must not use a relay itself. Add all the relays provisionally.

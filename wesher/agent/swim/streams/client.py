@@ -528,7 +528,7 @@ def _find_responder(answer: PushPull, dialled: Endpoint) -> str:
 
 
 def _check_type_and_record_ack(exchange: ActiveStream, message: StreamMessage) -> str:
-    """Return why `message` is no valid answer to this node's request, or an empty string if it has the right type. If
+    """Return why `message` doesn't answer this node's request, or an empty string if it has the right type. If
     it is the ack that a probe is waiting for, also record that in the probe."""
     match exchange.purpose, message:
         case StreamPurpose.ADDRESS_CHECK, Ack():

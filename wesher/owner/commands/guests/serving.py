@@ -205,7 +205,7 @@ class Serving:
             if not is_new_key:
                 endpoint = self.file.inventory.guest_nets[name].endpoint
                 yield (
-                    f"The devices that know this key will connect to {name} once {endpoint} leads there. If a machine "
+                    f"The devices that know this key will connect to {name} once {endpoint} points to it. If a machine "
                     f"that had the key was broken into, decline, and run: wesher-owner guest new-key {name}"
                 )
 
