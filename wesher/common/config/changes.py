@@ -31,8 +31,8 @@ _IS_KEY: Final = "keys don't belong in the settings; see docs/reference/keys.md"
 
 _REFUSALS: Final = {
     **dict.fromkeys(("cluster-key", "cluster-key-file"), _IS_KEY),
-    **dict.fromkeys(("state-dir", "runtime-dir", "key-dir", "hosts-file", "no-etc-hosts"), _NEEDS_DROP_IN),
-    **dict.fromkeys(("user", "agent-uid", "listen", "helper-socket"), _BELONGS_TO_UNITS),
+    **dict.fromkeys(("state-dir", "hosts-file", "no-etc-hosts"), _NEEDS_DROP_IN),
+    **dict.fromkeys(("user", "agent-uid", "listen", "helper-socket", "runtime-dir", "key-dir"), _BELONGS_TO_UNITS),
     "init": "every start would create a new mesh; to leave this one, run: sudo wesher leave",
     "interface": "it renames the node's files, which can't be undone safely; see docs/reference/settings.md",
     "ip-as-name": "a service doesn't support it; set node-name instead",
