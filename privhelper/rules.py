@@ -217,8 +217,8 @@ def _has_acceptable_endpoint(pinned: Pinned, peer: Peer) -> bool:
 def is_carried(peer: Peer) -> bool:
     """Return whether the endpoint may be a socket of the agent, which carries the packets on over TCP.
 
-    No other endpoint on this host is allowed. A hostile agent could aim this one at another local service. But it can
-    send to that service directly too, so all that it gains is that the packets come from WireGuard's port.
+    No other endpoint on this host is allowed. A hostile agent could aim this one at another local service on an
+    unprivileged port, but that only gets WireGuard's own packets. SECURITY.md lists this gap.
     """
     return peer.nat_port >= MIN_NAT_PORT and peer.endpoint == LOOPBACK
 

@@ -165,7 +165,7 @@ AGENT_PROFILE: Final[Profile] = (
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", _IPV6_RECVERR)),
     # To find the address from which packets leave this host.
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", IPV6_ADDR_PREFERENCES)),
-    *_make_rules("open openat stat lstat newfstatat statx"),  # Landlock restricts the files
+    *_make_rules("open openat stat lstat newfstatat statx"),  # Landlock restricts opening, but not stat
     *_make_rules("rename renameat renameat2 unlink unlinkat fsync fdatasync"),  # the state file
     *_make_rules("access faccessat faccessat2 readlink readlinkat", error_number=errno.EPERM),
     # To find new addresses, and WireGuard's interface.
