@@ -15,6 +15,7 @@ from tests.sim.run import run
 from tests.sim.scenarios import start_mesh, stop
 from tests.sim.virtual_system import virtual_system
 from wesher.agent.helper.client import HelperClient
+from wesher.agent.mesh import peer_selection
 from wesher.agent.swim.membership import Membership
 
 
@@ -25,7 +26,7 @@ def ends_with_fault(fault: str, scenario: str, seeds: Iterable[int] = range(10))
 
 def keep_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the agent request all peers that members announce, also duplicates."""
-    monkeypatch.setattr("wesher.agent.mesh.peer_selection._remove_duplicates", lambda peers, *_: (list(peers), []))
+    monkeypatch.setattr(peer_selection, "_remove_duplicates", lambda peers, *_, **__: (list(peers), []))
 
 
 def test_a_violation_by_an_honest_agent_is_a_fault(monkeypatch):
