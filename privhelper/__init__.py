@@ -25,8 +25,8 @@ The second tier carries that out. It sees only values that have passed the rules
 
     routes, wireguard, access, hosts, record, netlink
 
-The third doesn't interpret requests, except that `server` checks their version before it passes them to `protocol`,
-and `host_networks` looks up the route to an endpoint:
+The third doesn't interpret requests, except that `server` looks at their version and operation, and `host_networks`
+looks up the route to an endpoint:
 
     __main__, configuration, sandbox     startup
     server, schedule, lifetime           the main loop, when it checks the host, and when it exits
