@@ -7,6 +7,7 @@ import tomllib
 from ipaddress import ip_address
 
 import pytest
+import tomlkit
 
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import NET, FakeHost, make_key
@@ -91,6 +92,30 @@ def test_a_hub_that_the_file_drops_keeps_its_guests_network_for_a_login_to_anoth
     commit(desk, r"\[(anna-mac|bob-phone)\]\n(\S.*\n)+|guest-(net|endpoint|key) = .*", "")
     assert (desk.run("apply --yes").status, list_served(hub1)) == (1, ["anna-mac"])
     assert hub1.settings["WESHER_ROUTES"] == routes
+
+
+@pytest.mark.parametrize("target", ["db1", "gw1"])
+def test_the_guests_only_leave_a_hub_without_ssh_if_the_guest_that_logs_in_through_it_is_named(
+    desk: Desk, hub1: FakeHost, target: str
+) -> None:
+    """The hub can't object, so both the new hub and the other nodes must notice that the replies would go elsewhere."""
+    host = desk.network.hosts[target]
+    desk.network.source_address = ip_address(find_address(desk, "anna-mac"))
+    desk.network.configurations[target] = f"hostname {host.address}\n"
+    hub1.fall_silent()
+
+    file = tomlkit.parse(desk.file.read_text()).unwrap()
+    for key in ("guest-net", "guest-endpoint", "guest-key"):
+        file["db1"][key] = file["hub1"].pop(key)
+    for guest in ("anna-mac", "bob-phone"):
+        file[guest]["guest-of"] = "db1"
+    desk.file.write_text(tomlkit.dumps(file))
+    desk.succeed("trust")
+
+    desk.run("apply --yes")
+    assert host.settings["WESHER_ACCEPT_ROUTES"].endswith("=hub1")
+    desk.run("apply --yes --cut-off anna-mac")
+    assert "=hub1" not in host.settings.get("WESHER_ACCEPT_ROUTES", "")
 
 
 def test_behind_nat_each_node_protects_the_login_that_it_sees(desk: Desk, hub1: FakeHost) -> None:

@@ -19,7 +19,7 @@ from wesher.common.admission.statements import Statements
 from wesher.common.config.changes import SETTABLE
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import describe_value, is_open_to
-from wesher.common.mesh_file.inventory import Inventory, matches
+from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
 from wesher.common.mesh_file.parser import ALLOW, GUESTS, ROUTE_SETTINGS
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.service.instance import Settings
@@ -160,6 +160,13 @@ class LockoutGuard:
         if not is_routed:
             return False
 
+        # A guest's replies must keep going to the node that serves it now. That node would refuse to give up the
+        # guest, but only if we can log in to it.
+        is_served_here = any(guest.address == path.source for guest in node.guests)
+        is_served_elsewhere = not is_served_here and not self._is_in_mesh(path.source)
+        if is_served_elsewhere and _loses_gateway(dict(node.settings), new, path.source):
+            return False
+
         is_from_unknown_node = self._is_in_mesh(path.source) and path.source not in self.node_names
         if not is_from_unknown_node:
             return self._lets_in(new, served, path)
@@ -267,6 +274,24 @@ def _keep_routes(old: Mapping[str, str], new: Mapping[str, str], address: Addres
 
 def _stops_advertising(old: Mapping[str, str], new: Mapping[str, str], address: Address) -> bool:
     return _has_route(old, "routes", address) and not _has_route(new, "routes", address)
+
+
+def _loses_gateway(old: Mapping[str, str], new: Mapping[str, str], address: Address) -> bool:
+    """Return whether the `old` settings accept gateways for the address, and the `new` ones accept none of those."""
+    old_gateways = _list_gateways(old, address)
+    new_gateways = _list_gateways(new, address)
+    if not old_gateways:
+        return False
+    return not any(overlaps(new_gateways, gateway) for gateway in old_gateways)
+
+
+def _list_gateways(settings: Mapping[str, str], address: Address) -> list[str]:
+    """Return the patterns of the nodes that accept-routes allows as gateways for the address."""
+    patterns: list[str] = []
+    for subnet in Settings(settings).parse_if_valid("accept-routes") or ():
+        if address in subnet.network:
+            patterns += subnet.gateways or ["*"]
+    return patterns
 
 
 def _has_route(settings: Mapping[str, str], setting: str, address: Address) -> bool:
