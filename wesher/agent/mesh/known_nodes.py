@@ -6,8 +6,8 @@ halves, so it is kept in the state file.
     added        when gossip first reports the member. The list keeps that order, except that members that never
                  answered a ping come last. If the list is full, a member that answered replaces the last that did not
     revoked      when an owner revokes its key. This node stops searching for it, unless it may have a new key
-    forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node that is alone, or sees
-                 only hidden members, never forgets anyone
+    forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node forgets no permanent
+                 member while it is alone, or while it and all the members that it sees are hidden
 
 Token-admitted nodes are *transient*: most of those that fail have been terminated, and one that does come back will
 contact the permanent nodes itself. They are forgotten after ten minutes (or after `--forget-after`, if this node is
