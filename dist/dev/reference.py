@@ -56,7 +56,7 @@ in its environment, because it limits where the agent can connect.
 METRICS: Final = """\
 # Metrics
 
-To have a node serve [Prometheus](https://prometheus.io) metrics to the rest of the mesh, run this on it:
+To serve [Prometheus](https://prometheus.io) metrics to the mesh, run this on every node:
 
 ```
 sudo wesher set metrics=overlay:17946
@@ -72,7 +72,7 @@ scrape_configs:
 
 The `instance` label is the node's name. Failed nodes drop out of the target list, and Go nodes are never in it. If \
 Prometheus is outside the mesh, use a private IP address instead of `overlay`, because the metrics name every node and \
-are served without encryption or authentication.
+are served without encryption or authentication. You then have to list the targets yourself.
 
 Each node has six series for each peer, which adds up to six million in a mesh of 1,000. To do without them, and \
 without the alerts for failed nodes and broken tunnels, drop `wesher_peer_.*` in the job's `metric_relabel_configs`.

@@ -110,7 +110,7 @@ _node: Final = click.argument("node", shell_complete=_complete_node)
 _names: Final = click.argument(
     "names", nargs=-1, required=True, callback=_parsing(parse_name_pattern), shell_complete=_complete_node
 )
-_yes: Final = click.option("--yes", is_flag=True, help="Do not ask, unless there is a warning about a signature.")
+_yes: Final = click.option("--yes", is_flag=True, help="Do not ask, unless there is a security warning.")
 _json: Final = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 _cut_off: Final = click.option(
     "--cut-off",
@@ -363,11 +363,12 @@ def apply(
 ) -> None:
     """Give the nodes their settings and access rules from the file.
 
-    One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. Whatever stops it,
-    the other nodes still take away the access that the file doesn't give. A guest that the file lacks is cut off until
-    the file has it again. A node's owners, name, address and overlay net never change.
+    One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. If a node fails, the
+    others still take away the access that the file doesn't give. A guest that the file lacks is cut off until the file
+    has it again. A node's owners, name, address and overlay net never change.
 
-    Exits with status 6 if a member without a login still differs from the file, and prints its fix. Needs no owner key.
+    Exits with status 6 if a member without a login still differs from the file, and prints its fix. Needs an owner key
+    only to give a node its guest-key.
     """
     rollout.apply(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
 
@@ -399,8 +400,8 @@ def upgrade(project: Project, files: Sequence[str]) -> None:
     """Upgrade one node at a time, with the relays last.
 
     Pass one release file for each architecture and format in your mesh. If the mesh file names a publisher, SHA256SUMS
-    and SHA256SUMS.sig must be next to them, and otherwise they must be outside its git repository. A node that fails
-    goes back to its previous release, and the run stops.
+    and SHA256SUMS.sig must be next to them. Without a publisher, the release files must be outside the mesh file's git
+    repository. A node that fails goes back to its previous release, and the run stops.
     """
     upgrading.upgrade(project, files)
 
@@ -549,7 +550,7 @@ def revoke(project: Project, names: Sequence[str], *, yes: bool, cut_off: Sequen
 def trust(project: Project, *, yes: bool) -> None:
     """Review the file's logins, owners, guests, overlay net and publisher.
 
-    You need to do this after a clone, and whenever somebody else has changed them. Otherwise a commit could send a
+    You need to do this after a clone, and after any edit or pull that changes them. Otherwise a commit could send a
     node's password or approval to another machine. No other command's --yes implies it.
     """
     project.review(yes=yes)
@@ -611,7 +612,7 @@ def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
 
     It reaches whatever the access rules open to its NAME. Its private key is made on this computer, and goes neither to
     a node nor into the file. Needs no owner key. Exits with status 4 if the device was added, but a handshake shows
-    that its endpoint is dead.
+    that its endpoint is certainly wrong.
     """
     guests.add_guest(project, guests.NewGuest(**arguments), yes=yes)
 
@@ -622,7 +623,7 @@ def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
 def config(project: Project, name: str) -> None:
     """Print a guest's current configuration, without its private key.
 
-    Then its endpoint is tested with a handshake. Exits with status 4 if that is dead.
+    Then its endpoint is tested with a handshake. Exits with status 4 if the endpoint is certainly wrong.
     """
     guests.show_config(project, name)
 
@@ -680,8 +681,9 @@ def add_owner(project: Project, key: str, *, yes: bool) -> None:
 def remove_owner(project: Project, owner: str, *, yes: bool, cut_off: bool) -> None:
     """Remove an owner, by their name or fingerprint in `owners list`.
 
-    You sign their revocations again, and their approvals of the nodes that you can log in to. The others are named, so
-    that you can `approve` them first. Their tokens stop working, along with the nodes that these admitted.
+    Your key signs that owner's revocations again, and their approvals of the nodes that you can log in to. Other nodes
+    that they approved are listed, so that you can `approve` them first. Their tokens stop working, along with the nodes
+    that these admitted.
     """
     ownership.remove_owner(project, owner, yes=yes, cut_off=cut_off)
 
@@ -693,7 +695,7 @@ def remove_owner(project: Project, owner: str, *, yes: bool, cut_off: bool) -> N
 def replace_owners(project: Project, nodes: Sequence[str], *, yes: bool) -> None:
     """Make a new key the only owner, after a loss or a theft.
 
-    You don't need the old key. If you name NODES, all others are locked out, as are those without a login.
+    You don't need the old key. Nodes without a login are locked out and, if you name NODES, so are all others.
     """
     ownership.replace_owners(project, nodes, yes=yes)
 

@@ -42,7 +42,8 @@ from wesher.gateway.system import VERSIONS, is_forwarding
 @click.option("--watch", is_flag=True, help="Keep running, and restore the rules if another program removes them.")
 def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bool, watch: bool) -> None:
     """Turns IP forwarding on, replaces the nftables table `wesher`, and reports anything else that keeps packets from
-    being forwarded, such as another firewall. If there is nothing to forward, the table is removed. Needs root.
+    being forwarded, such as another firewall. If there is nothing to forward, the table is removed, unless another
+    program may need forwarding. Needs root.
 
     You normally just run `sudo wesher set routes=NET`: wesher-gateway.service runs this command whenever wesher starts,
     and `wesher guest` does the same after each change. wesher-gateway-watch.service runs it with only --watch, which

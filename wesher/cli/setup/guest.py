@@ -449,8 +449,8 @@ def tabulate_guests(guests: Sequence[Guest]) -> list[tuple[str, ...]]:
 def guest_remove(name: str) -> None:
     """Remove a guest, cutting off its access at once.
 
-    Removing the last one also removes the guests' interface. A guest from the mesh file comes back with the next
-    `wesher-owner apply`, unless you remove it there too.
+    Removing the last one also removes the guests' interface, unless the mesh file manages it. A guest from the mesh
+    file comes back with the next `wesher-owner apply`, unless you remove it there too.
     """
     with guest_link.lock_file() as text:
         guests = _parse_file(read_guests, text)

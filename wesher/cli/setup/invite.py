@@ -50,10 +50,11 @@ from wesher.common.wording.advice import adapt_commands, update_setup
 @pass_daemon
 def invite(*, daemon: Daemon, at: str, installer: bool) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
-    the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
+    the owners. It can be used any number of times until the cluster key has been rotated and the grace period is over.
+    Needs root or the agent's group.
 
-    If all of those nodes have private addresses, you are asked for this host's public address. Without a terminal there
-    is no prompt, so pass --at if hosts in other networks need to join.
+    If all of those nodes have private addresses, and this host isn't behind NAT, you are asked for its public address.
+    Without a terminal there is no prompt, so pass --at if hosts in other networks need to join.
 
     With --installer, the output is this very version of wesher along with the token, so the new host needs nothing but
     the same architecture. There is no prompt then either, because ssh may be using the terminal.

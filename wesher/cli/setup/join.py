@@ -131,13 +131,13 @@ def join(*, target: str | None, unit: str, files: str | None, pod: bool, owner: 
     such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
     the argument too, but then other users and your shell's history can see it.
 
-    The command checks the mesh and this host first, and changes nothing if it finds an error or the host has already
-    joined. It succeeds only once another node answers through its tunnel. Needs root.
+    The command checks the mesh and this host first, and changes nothing if it finds an error or there is nothing to
+    update. It succeeds only once another node answers through its tunnel. Needs root.
 
     If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
-    and exits with status 0 without waiting. An autoscaling token needs no approval: the command signs
-    this node with it, and stores nothing that could sign another. The node then obeys only the owner who signed the
-    token, or those in --owner, one of whom must have signed it.
+    and exits with status 0 without waiting. An autoscaling token needs no approval: the command signs this node with
+    it, and stores nothing that could sign another. The node then obeys only the owner who signed the token, or those in
+    --owner or its settings, one of whom must have signed it.
 
     If the token is for a mesh with access rules, first give the host its own with `sudo wesher set`, or leave it open
     on purpose with `sudo wesher set allow=`.
@@ -150,7 +150,7 @@ def join(*, target: str | None, unit: str, files: str | None, pod: bool, owner: 
 
     On a host that can't run the systemd units, it writes the settings and the key, and prints the command to run.
 
-    With --files, nothing is checked or started. The token's contents are written to helper.env, agent.env and
+    With --files, nothing is contacted or started. The token's contents are written to helper.env, agent.env and
     cluster-key, the last of which is only for the agent's container.
 
     A pod runs the command twice with --pod: with --files to write `settings` and `cluster-key` before wesher starts,

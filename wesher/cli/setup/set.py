@@ -82,7 +82,7 @@ def set(*, words: Sequence[str], source: BinaryIO | None, check: bool, force: bo
 
     With --file, settings that the file doesn't mention are left alone, except that one which has been removed from it
     goes back to its default. A host that is in no mesh yet also takes its owners, overlay net and address from the
-    file, so that it has its access rules before it joins. Those of a member never change.
+    file, so that it has its access rules before it joins. Once it has joined, --file never changes those three.
 
     If the service is running, it is restarted, which keeps the tunnels up. Should it then fail, lose a tunnel, report a
     new problem or cut off anyone who is connected to this host, the previous settings come back and the command exits

@@ -79,8 +79,8 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     approval and, for root, guests.
 
     STATE and RTT come from gossip. A node that has failed has no path, though a recent HANDSHAKE shows that its tunnel
-    still works. There, `idle` means that the tunnel is ready but unused, and `never` that the peer has not answered. A
-    narrow terminal drops columns.
+    still works. In that column, `idle` means that the tunnel is ready but unused, and `never` that the peer has not
+    answered. A narrow terminal drops columns.
 
     --check also tests idle tunnels, which can take half a minute if some nodes don't answer.
 
