@@ -347,7 +347,9 @@ class FakeHost:
             case protocol.CheckRename():
                 return protocol.Losses()
             case protocol.ChangeIdentity():
-                self.settings |= {"WESHER_NODE_NAME": request.name.raw, "WESHER_ADDRESS": str(request.address or "")}
+                self.settings["WESHER_NODE_NAME"] = request.name.raw
+                if request.address:
+                    self.settings["WESHER_ADDRESS"] = str(request.address)
                 self.private_key, self.next_key = self.next_key, PrivateKey.generate()
                 self.key = bytes(self.private_key.public_key)
                 self.merge(request.statements[:2])

@@ -105,6 +105,23 @@ def test_without_an_owner_a_node_cannot_choose_where_its_login_leads(desk: Desk)
     assert desk.file.read_text() == '[shop1]\nssh = "10.70.0.7"\n'
 
 
+@pytest.mark.parametrize("is_address_fixed", [False, True])
+def test_a_rename_only_warns_of_a_login_by_address_if_the_address_changes(desk: Desk, is_address_fixed: bool) -> None:
+    web1 = desk.add_host("web1")
+    old_address = str(web1.address)
+    desk.network.configurations["web1"] = f"hostname {old_address}\n"
+    log_in_through_mesh(web1)
+    if is_address_fixed:
+        web1.settings["WESHER_ADDRESS"] = old_address
+    desk.file.write_text('[web1]\nssh = "web1"\n')
+    desk.succeed("trust")
+
+    done = desk.succeed("rename web1 shop1")
+
+    assert (str(web1.address) == old_address) == is_address_fixed
+    assert ("ssh configuration" in done.screen) != is_address_fixed
+
+
 def test_a_node_that_disowns_both_keys_gets_the_owner_warned(desk: Desk) -> None:
     _, web1 = desk.own("db1", "web1")
     keys = f"revoke {encode_key(web1.key)} {encode_key(bytes(web1.next_key.public_key))}"

@@ -85,7 +85,7 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
         else:
             after = change.run_unsigned(before)
             fixed_address = address  # None unless the user has typed one
-        new_login = change.choose_new_login(before, fixed_address)
+        new_login = change.choose_new_login(before, after, fixed_address)
         session.passwords.follow(login.destination, new_login.destination)
 
     project.edit(_write_identity(name, new_name, fixed_address, new_login))
@@ -259,12 +259,12 @@ class IdentityChange:
             self._fail_as_undone(after)
         return after, self.address
 
-    def choose_new_login(self, before: Identity, new_address: Address | None) -> Login:
+    def choose_new_login(self, before: Identity, after: Identity, new_address: Address | None) -> Login:
         """Return the login to use after the change. If ssh finds the node by a name or an address that the change has
         replaced, tell the user, and put the new one into the login.
 
-        `new_address` is the address that the user has typed or signed, or else None. We don't use the address that
-        the node reports, because we don't take a node's word for where to log in.
+        `new_address` is the address that the user has typed or signed, or else None. The address in `after` only shows
+        whether the node has moved, because we don't take a node's word for where to log in.
         """
         login = self.host.login
         if not self.is_through_mesh:
@@ -275,7 +275,7 @@ class IdentityChange:
         first_label = old_hostname.partition(".")[0]
         is_found_by_address = old_hostname == str(before.address)
         is_found_by_name = first_label.lower() == name.lower()
-        is_address_outdated = is_found_by_address and new_address != before.address
+        is_address_outdated = is_found_by_address and after.address != before.address
         is_name_outdated = is_found_by_name and self.new_name != name
         if not (is_address_outdated or is_name_outdated):
             return login
