@@ -5,7 +5,8 @@ if ((EUID != 0)); then
   echo "screenshot.sh: this script creates network namespaces and must be run as root: sudo dist/dev/screenshot.sh" >&2
   exit 1
 fi
-WESHER_REPORT_PICTURE=docs/report.png "$(dirname "${BASH_SOURCE[0]}")/../test.sh" tests/deploy/test_readme_for_a_team.py
+WESHER_REPORT_PICTURE=docs/report.png "$(dirname "${BASH_SOURCE[0]}")/../test.sh" \
+  tests/deploy/test_readme_for_a_team.py -k bookworm
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 packages+=(nftables)

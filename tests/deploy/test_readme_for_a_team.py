@@ -15,7 +15,7 @@ import pytest
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import RUN, Layers, Way
+from tests.deploy.releases import RUN, Layers, Way, on_each_debian
 from tests.deploy.test_owner import ANSWERS, Site
 from tests.deploy.workflow import list_commands
 from tests.lab import Lab, Node, Router, pages, until
@@ -67,6 +67,7 @@ def connects(device: Node, name: str, port: int) -> bool:
     return device.run("timeout", "3", "bash", "-c", f"</dev/tcp/{name}.mesh/{port}", check=False).returncode == 0
 
 
+@on_each_debian
 def test_a_colleague_reaches_only_the_web_server_until_he_leaves(site: Site, tmp_path: Path) -> None:
     phone, mac = site.lan.nodes
     follow(site, pages.README.find("wesher-owner init"))
