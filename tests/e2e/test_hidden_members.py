@@ -81,7 +81,10 @@ def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab, begi
     until(lambda: way(laptop, nas) == nas.address and way(nas, laptop) == laptop.address, 30, "neighbours meet")
     assert way(laptop, desk) == way(desk, laptop) == public.name
     assert way(nas, desk) == way(desk, nas) == public.name
-    laptop.run("ping", "-c1", "-s", "1392", desk.name)
+
+    # The pings so far have started hole punching, which interrupts the tunnel for a moment before it fails. With -w,
+    # ping keeps sending until it has a reply.
+    laptop.run("ping", "-c1", "-w10", "-s", "1392", desk.name)
 
 
 def test_a_member_is_reached_although_its_address_is_a_broadcast_address_here(make_lab: MakeLab) -> None:
