@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# dist/test.sh: run the linters, the unit tests and the main paths of the live tests. It uses sudo unless you are root.
-# dist/test.sh --unprivileged: run only the linters and the unit tests, which is also what happens if sudo fails.
+# dist/test.sh: run the linters, most unit tests and the main paths of the live tests. It uses sudo unless you are root.
+# dist/test.sh --unprivileged: run only the linters and those unit tests, which is also what happens if sudo fails.
 # dist/test.sh --lint: run only the linters, which then also check the tests' types, and that CI runs every test.
 # dist/test.sh --coverage: run only the unit tests, and report which lines of wesher and the helper they reach.
 # [sudo] dist/test.sh ARGUMENTS: run only pytest, with these arguments.

@@ -30,6 +30,7 @@ DIRECTORIES: Final = {
     "sim":          "full",
     "fuzz":         "full",
     "tools":        "full",
+    "unit/owner":   "full",  # most of these run whole commands against several scripted hosts
     "architecture": "quick",
     "golden":       "quick",
     "unit":         "quick",
@@ -39,7 +40,12 @@ DIRECTORIES: Final = {
 
 @functools.cache
 def get_directory(path: Path) -> str:
-    return path.relative_to(TESTS).parts[0]
+    """Return the directory in tests/ that holds the path, or its subdirectory if DIRECTORIES lists that."""
+    parts = path.relative_to(TESTS).parts
+    subdirectory = "/".join(parts[:2])
+    if subdirectory in DIRECTORIES:
+        return subdirectory
+    return parts[0]
 
 
 def get_level(file: Path, markers: Collection[str]) -> str | None:

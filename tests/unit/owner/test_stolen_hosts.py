@@ -25,8 +25,6 @@ from wesher.owner.remote.connection import Connection
 from wesher.owner.remote.session import open_session
 from wesher.owner.remote.watchlist import Suspect
 
-pytestmark = pytest.mark.full
-
 QUESTION: Final = "Connect anyway"
 CONTAINER: Final = 'podman = "wesher-agent"'
 CONFIGURATION: Final = """

@@ -16,6 +16,8 @@ from wesher.common.admission.token import decode_token, encode_token
 from wesher.common.rpc.protocol import Refusal, encode
 from wesher.owner.process import Outcome
 
+pytestmark = pytest.mark.quick
+
 CAROL = '["@carol"]\nmembers = ["carol-*"]\n["web1*"]\nallow = ["@carol:8443"]'
 
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 from ipaddress import ip_network
 from itertools import product
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,7 +41,6 @@ def list_targets(mesh: Mesh, matrix: Matrix) -> list[tuple]:
     return targets
 
 
-@pytest.mark.full
 @given(st.tuples(*[settings] * 5), st.tuples(reaches, reaches), st.booleans())
 def test_every_cell_agrees_with_the_policy_code(drawn: tuple, reach: tuple, is_from_file: bool) -> None:
     """A node may know an address by another guest's name, as it does if it has missed a change."""

@@ -132,7 +132,6 @@ def write_overlapping_rules(bits: int) -> str:
     return ",".join(rules)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("bits", [6, 16], ids=["rules that just fit", "rules that do not"])
 def test_one_node_can_neither_blow_up_the_page_nor_crowd_out_the_others(
     desk: Desk, hosts: list[FakeHost], bits: int
@@ -153,14 +152,12 @@ def test_one_node_can_neither_blow_up_the_page_nor_crowd_out_the_others(
     assert bool(read(page, "aside[@id='omitted']")) == (bits == 16)
 
 
-@pytest.mark.full
 def test_a_large_mesh_folds_into_a_few_cards_and_rows() -> None:
     page = parse("".join(render(company.make_survey(200))))
     assert list_blamed(page) == ["web3", "db2 backup1", "office2"]
     assert [len(read(page, path)) for path in ("g[@class='card']", "tbody/tr", "thead/tr/th")] == [14, 7, 11]
 
 
-@pytest.mark.full
 def test_the_wheel_can_write_a_report(tmp_path: Path) -> None:
     with ZipFile(tmp_path / build_wheel(str(tmp_path))) as wheel:
         wheel.extractall(tmp_path)

@@ -23,7 +23,6 @@ def make_token(prefix: str, addresses: Network | str) -> Token:
     return Token(bytes(32), prefix, ip_network(addresses))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("text", "size", "count"),
     [
