@@ -376,14 +376,43 @@ def _format_value(name: str, value: object, inventory: Inventory) -> str:
         raise ValueError(f"{name} must be {_describe_form(option)}")
 
     check_value(option, text)
+    if name == "accept-routes":
+        for routes in value if isinstance(value, list) else [text]:
+            _refuse_ambiguous_gateways(routes)
     return text
+
+
+def _refuse_ambiguous_gateways(routes: str) -> None:
+    """Raise ValueError for a string such as `NET,NET=gw1`, which would accept the first subnet from any node."""
+    items = routes.split(",")
+    unrestricted = [item for item in items if "=" not in item]
+    if unrestricted and len(unrestricted) < len(items):
+        raise ValueError(
+            f"a comma ends an item, so this would accept {unrestricted[0]} from any node; write a list, with each "
+            "subnet and its gateways as a string of its own"
+        )
 
 
 def _format_rules(value: object, inventory: Inventory) -> str:
     """Return the value of `allow`, a list or a comma-separated string, with its groups expanded."""
-    rules = value.split(",") if isinstance(value, str) else require_list("allow", value)
+    rules = _split_rules(value) if isinstance(value, str) else require_list("allow", value)
     text = ",".join(_expand_groups(rules, inventory))
     return text or NO_RULES
+
+
+def _split_rules(text: str) -> list[str]:
+    """Return the rules in a comma-separated string. Raises ValueError if only some of them have ports or a destination,
+    because `anna,bob:22` reads as one rule, but would open every port to anna."""
+    texts = text.split(",")
+    rules = [parse_access_rule(rule.replace("@", "")) for rule in texts]  # a group counts even if it is empty
+    forms = {(bool(rule.ports), rule.destination is not None) for rule in rules}
+    without_ports = [rule for rule in rules if not rule.ports]
+    if without_ports and len(forms) > 1:
+        raise ValueError(
+            f"a comma ends a rule, so this would open every port to {without_ports[0].pattern}; put + between names, "
+            'as in "anna+bob:22", or write a list, with each rule as a string of its own'
+        )
+    return texts
 
 
 def _describe_form(option: Option) -> str:

@@ -168,3 +168,38 @@ def test_a_listening_port_is_reported_when_its_last_rule_goes() -> None:
 def test_the_example_in_the_reference_is_valid() -> None:
     (example,) = pages.MESH_FILE.list_blocks("toml")
     assert parse_mesh_file(example.encode()).select("db1") == {"WESHER_ALLOW": "anna+ops-*:22"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'allow = "anna-mac,web*:5432"',
+        'allow = "web*:5432,anna-mac"',
+        'allow = "anna:22,bob,web*:5432"',
+        'allow = "anna,web*:192.168.7.0/24"',
+        'allow = "ci:192.168.7.5,192.168.7.6:443"',
+        'allow = ["anna-mac,web*:5432"]',
+        'accept-routes = "192.168.7.0/24,192.168.8.0/24=gw1"',
+        'accept-routes = ["192.168.7.0/24,192.168.8.0/24=gw1"]',
+    ],
+)
+def test_a_comma_never_leaves_an_item_without_the_limit_that_follows_it(line: str) -> None:
+    with pytest.raises(ValueError, match=r"line 2: .*comma"):
+        parse_mesh_file(f'["*"]\n{line}'.encode())
+
+
+@pytest.mark.parametrize(
+    ("setting", "items"),
+    [
+        ("allow", ["anna:22", "web*:5432"]),
+        ("allow", ["anna", "bob"]),
+        ("accept-routes", ["192.168.7.0/24=gw1", "192.168.8.0/24=gw2"]),
+        ("accept-routes", ["192.168.7.0/24", "192.168.8.0/24"]),
+        ("routes", ["192.168.7.0/24", "192.168.8.0/24=192.168.8.1"]),
+        ("join", ["a.example.com", "b.example.com"]),
+    ],
+)
+def test_a_string_with_only_one_reading_means_the_same_as_the_list(setting: str, items: list[str]) -> None:
+    as_string = parse_mesh_file(f'["*"]\n{setting} = "{",".join(items)}"'.encode())
+    as_list = parse_mesh_file(f'["*"]\n{setting} = {items}'.encode())
+    assert as_string.select("db1") == as_list.select("db1")
