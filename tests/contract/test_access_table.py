@@ -223,6 +223,12 @@ def test_a_node_reaches_exactly_the_ports_that_its_rules_list(bench: Bench) -> N
     assert [bench.arrives(name, 5432, fragmented) for name in ("web1", "other1")] == [True, False]
 
 
+def test_ranges_of_ports_may_overlap_touch_and_reach_the_last_port(bench: Bench) -> None:
+    bench.start_with("web*:65000-65535+100-200+150-300+301+1", "web1")
+    ports = (1, 2, 99, 100, 201, 300, 301, 302, 64999, 65535)
+    assert [port for port in ports if bench.arrives("web1", port)] == [1, 100, 201, 300, 301, 65535]
+
+
 def test_a_group_of_250_names_is_one_set(bench: Bench) -> None:
     group = "+".join([*(f"{'person' * 9}{number}" for number in range(248)), "web1", "admin*"])
     bench.start_with(f"{group}:22,{group}:443", "web1", "admin1", "other1")

@@ -38,7 +38,7 @@ _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
 _SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
 _SET_ELEM_LIST_SET, _SET_ELEM_LIST_ELEMENTS = 2, 3
-_SET_ELEM_KEY = 1
+_SET_ELEM_KEY, _SET_ELEM_FLAGS = 1, 3
 
 # Attributes of expressions
 _LIST_ELEM = 1
@@ -57,8 +57,9 @@ _PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
 
 # Their values
 _REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps the first four 32-bit registers
-_DROP, _ACCEPT, _JUMP, _GOTO, _RETURN = 0, 1, -3, -4, -5
-_SET_HAS_TIMEOUT, _SET_EVAL = 0x10, 0x20
+_DROP, _ACCEPT, _GOTO, _RETURN = 0, 1, -4, -5
+_SET_INTERVAL, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x10, 0x20
+_SET_ELEM_INTERVAL_END = 1
 _DYNSET_OP_UPDATE = 1
 _META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 3, 6, 7, 10
 _META_NFPROTO, _META_L4PROTO, _META_IIFGROUP = 15, 16, 21
@@ -238,6 +239,26 @@ def add_endpoint_set(table: str, name: str, net: Network, set_id: int, timeout_m
     return _add_expiring_set(table, name, key_type, key_bytes, set_id, timeout_ms)
 
 
+def add_port_set(table: str, name: str, set_id: int, timeout_ms: int | None = None) -> Change:
+    """Like `add_address_set`, for ports. With a `timeout_ms`, they expire."""
+    fields = _number(_SET_KEY_TYPE, _PORT_TYPE) + _number(_SET_KEY_LEN, 2)
+    if timeout_ms is not None:
+        fields += _number(_SET_FLAGS, _SET_HAS_TIMEOUT) + attribute(_SET_TIMEOUT, timeout_ms.to_bytes(8))
+    return _add_set(table, name, fields, set_id)
+
+
+def add_port_ranges(table: str, name: str, ranges: Iterable[tuple[int, int]], set_id: int) -> list[Change]:
+    """Add a set with these ranges of ports, which must be in ascending order and must not touch."""
+    fields = _number(_SET_KEY_TYPE, _PORT_TYPE) + _number(_SET_KEY_LEN, 2) + _number(_SET_FLAGS, _SET_INTERVAL)
+    elements = []
+    for first, last in ranges:
+        elements.append(_data(_SET_ELEM_KEY, first.to_bytes(2)))
+        if last < 0xFFFF:  # a range ends before the next element, and without one, at the highest port
+            end = _data(_SET_ELEM_KEY, (last + 1).to_bytes(2))
+            elements.append(end + _number(_SET_ELEM_FLAGS, _SET_ELEM_INTERVAL_END))
+    return [_add_set(table, name, fields, set_id), _add_elements(table, name, elements)]
+
+
 def _add_expiring_set(table: str, name: str, key_type: int, key_bytes: int, set_id: int, timeout_ms: int) -> Change:
     fields = _number(_SET_KEY_TYPE, key_type) + _number(_SET_KEY_LEN, key_bytes)
     fields += _number(_SET_FLAGS, _SET_HAS_TIMEOUT | _SET_EVAL) + attribute(_SET_TIMEOUT, timeout_ms.to_bytes(8))
@@ -251,8 +272,17 @@ def _add_set(table: str, name: str, fields: bytes, set_id: int) -> Change:
 
 def fill_set(table: str, name: str, addresses: Iterable[Address]) -> Change:
     """Add `addresses` to a set. An IPv4 address takes 16 bytes of the message, and there is room for 64 kB."""
-    elements = (nested(_LIST_ELEM, _data(_SET_ELEM_KEY, address.packed)) for address in addresses)
-    body = encode_text(_SET_ELEM_LIST_SET, name) + nested(_SET_ELEM_LIST_ELEMENTS, *elements)
+    return _add_elements(table, name, [_data(_SET_ELEM_KEY, address.packed) for address in addresses])
+
+
+def fill_port_set(table: str, name: str, ports: Iterable[int]) -> Change:
+    """Like `fill_set`, for ports, which take as much room as IPv4 addresses."""
+    return _add_elements(table, name, [_data(_SET_ELEM_KEY, port.to_bytes(2)) for port in ports])
+
+
+def _add_elements(table: str, name: str, elements: Iterable[bytes]) -> Change:
+    items = (nested(_LIST_ELEM, element) for element in elements)
+    body = encode_text(_SET_ELEM_LIST_SET, name) + nested(_SET_ELEM_LIST_ELEMENTS, *items)
     return Change(_NEWSETELEM, encode_table(table) + body, CREATE)
 
 
@@ -282,9 +312,9 @@ def match_input_group(group: int) -> bytes:
     return _match_meta(_META_IIFGROUP, struct.pack("=I", group))
 
 
-def match_output(interface: str) -> bytes:
+def match_output(interface: str, comparison: Comparison = Comparison.EQUAL) -> bytes:
     """oifname NAME"""
-    return _match_meta(_META_OIFNAME, _encode_name(interface))
+    return _match_meta(_META_OIFNAME, _encode_name(interface), comparison)
 
 
 def match_user(uid: int) -> bytes:
@@ -315,6 +345,11 @@ def match_field(field: tuple[int, int], value: int, comparison: Comparison = Com
     """udp length VALUE, or another `field` of the transport header"""
     _, length = field
     return _load(_TRANSPORT_HEADER, field) + compare(value.to_bytes(length), comparison)
+
+
+def match_field_in_set(field: tuple[int, int], name: str) -> bytes:
+    """tcp sport @NAME, or another `field` of the transport header"""
+    return _load(_TRANSPORT_HEADER, field) + look_up(name)
 
 
 def match_ports(protocol: int, first: int, last: int) -> bytes:
@@ -350,6 +385,11 @@ def match_route_through(key: RouteKey, interface: str, comparison: Comparison = 
 def match_state(state: State) -> bytes:
     """ct state STATE"""
     return _load_tracked(_CT_KEY_STATE) + _mask(struct.pack("=I", state)) + compare(bytes(4), Comparison.NOT_EQUAL)
+
+
+def match_other_state(state: State) -> bytes:
+    """ct state ! STATE"""
+    return _load_tracked(_CT_KEY_STATE) + _mask(struct.pack("=I", state)) + compare(bytes(4))
 
 
 def match_direction(direction: Direction) -> bytes:
@@ -427,10 +467,6 @@ def leave_chain() -> bytes:
 
 def count_and_drop() -> bytes:
     return _expression("counter") + _decide(_DROP)
-
-
-def jump(chain: str) -> bytes:
-    return _decide(_JUMP, encode_text(_VERDICT_CHAIN, chain))
 
 
 def go_to(chain: str) -> bytes:

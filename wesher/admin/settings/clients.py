@@ -6,26 +6,18 @@ $SSH_CONNECTION, it includes other administrators' sessions and still works unde
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Iterator
+from collections.abc import Sequence
 from contextlib import closing, suppress
-from ipaddress import IPv6Address, ip_address
-from typing import Final, NamedTuple
+from ipaddress import ip_address
+from typing import Final, Literal, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.netlink import Netlink, attributes, connect
 from wesher.common.host.addresses import find_source_address, is_of_this_host
-from wesher.common.host.files import read_text
 from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.socket_table import FIRST_EPHEMERAL_PORT, Socket, list_sockets
 from wesher.launcher.wireguard.link import find_route_interface
 from wesher.launcher.wireguard.trusted_links import is_trusted
-
-# The states of a socket, as /proc/net prints them.
-_ESTABLISHED: Final = "01"
-_LISTEN: Final = "0A"
-_UNCONNECTED: Final = "07"
-
-_FIRST_CLIENT_PORT: Final = 32768
 
 # From <linux/netfilter/nfnetlink_conntrack.h> and <linux/netfilter/nf_conntrack_tcp.h>.
 _GET_CONNECTIONS: Final = 0x101
@@ -52,33 +44,27 @@ class Client(NamedTuple):
 
 
 def list_clients() -> list[Client]:
-    return parse_clients(_read_socket_table("tcp"))
-
-
-def _read_socket_table(protocol: str) -> str:
-    """Return the kernel's list of `tcp` or `udp` sockets, for both IP versions."""
-    return read_text(f"/proc/net/{protocol}") + read_text(f"/proc/net/{protocol}6")
+    return select_clients(list_sockets("tcp"))
 
 
 def list_contacted(local: Address) -> set[Address]:
     """Return the other ends of the TCP connections of this host's address `local`, whichever end has opened them."""
-    sockets = _parse_sockets(_read_socket_table("tcp"))
-    return {client.address for state, client in sockets if state == _ESTABLISHED and client.local == local}
+    return {socket.remote for socket in list_sockets("tcp") if socket.is_established and socket.local == local}
 
 
 def list_listening_ports(address: Address) -> dict[str, set[int]]:
     """Return the ports that take packets for `address`, for tcp and udp. A UDP client looks like a server, so the range
     of ports that clients use is left out."""
-    tcp_ports = _list_bound_ports("tcp", _LISTEN, address)
-    udp_ports = _list_bound_ports("udp", _UNCONNECTED, address)
-    return {"tcp": tcp_ports, "udp": {port for port in udp_ports if port < _FIRST_CLIENT_PORT}}
+    tcp_ports = _list_bound_ports("tcp", address)
+    udp_ports = _list_bound_ports("udp", address)
+    return {"tcp": tcp_ports, "udp": {port for port in udp_ports if port < FIRST_EPHEMERAL_PORT}}
 
 
-def _list_bound_ports(protocol: str, wanted_state: str, address: Address) -> set[int]:
-    """Return the ports of the sockets in `wanted_state` that are bound to `address`, or to every address."""
+def _list_bound_ports(protocol: Literal["tcp", "udp"], address: Address) -> set[int]:
+    """Return the ports of the sockets that wait for clients at `address`, or at every address."""
     ports = set()
-    for state, socket in _parse_sockets(_read_socket_table(protocol)):
-        if state == wanted_state and (socket.local == address or socket.local.is_unspecified):
+    for socket in list_sockets(protocol):
+        if socket.is_waiting and (socket.local == address or socket.local.is_unspecified):
             ports.add(socket.port)
     return ports
 
@@ -117,33 +103,12 @@ def _parse_tuple(value: bytes) -> Client:
     return Client(source, destination, int.from_bytes(port, "big"))
 
 
-def parse_clients(table: str) -> list[Client]:
-    """Return the clients in the text of /proc/net/tcp and tcp6, except those on this host."""
-    sockets = list(_parse_sockets(table))
-    served_ports = {client.port for state, client in sockets if state == _LISTEN}
-    inbound = [client for state, client in sockets if state == _ESTABLISHED and client.port in served_ports]
-    remote = [client for client in inbound if client.address != client.local and not client.address.is_loopback]
-    return list(dict.fromkeys(remote))
-
-
-def _parse_sockets(table: str) -> Iterator[tuple[str, Client]]:
-    """Yield the state and the two ends of each socket in a table from /proc/net."""
-    for line in table.splitlines():
-        number, local, remote, state, *_ = line.split()
-        if number == "sl":  # the heading
-            continue
-        local_address, local_port = local.split(":")
-        remote_address, _remote_port = remote.split(":")
-        yield state, Client(_parse_address(remote_address), _parse_address(local_address), int(local_port, 16))
-
-
-def _parse_address(text: str) -> Address:
-    """Parse an address from /proc/net, where the kernel prints it as 32-bit words in the host's byte order."""
-    words = [int(text[start : start + 8], 16) for start in range(0, len(text), 8)]
-    address = ip_address(b"".join(struct.pack("=I", word) for word in words))
-    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        return address.ipv4_mapped
-    return address
+def select_clients(sockets: Sequence[Socket]) -> list[Client]:
+    """Return the clients of these TCP sockets, except those on this host."""
+    served_ports = {socket.port for socket in sockets if socket.is_waiting}
+    inbound = [socket for socket in sockets if socket.is_established and socket.port in served_ports]
+    remote = [socket for socket in inbound if socket.remote != socket.local and not socket.remote.is_loopback]
+    return list(dict.fromkeys(Client(socket.remote, socket.local, socket.port) for socket in remote))
 
 
 def is_outsider(client: Client) -> bool:

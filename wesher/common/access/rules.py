@@ -101,6 +101,11 @@ def _list_ports(rules: Iterable[AccessRule]) -> Ports:
     return tuple(ranges)
 
 
+def merge_ports(ports: Iterable[tuple[int, int]]) -> Ports:
+    """Return the same ports as ranges in ascending order, of which no two overlap or touch."""
+    return _invert(_invert(ports))
+
+
 def subtract_ports(ports: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]) -> Ports:
     """Return the `ports` that aren't among the `others`. The result is sorted, and none of its ranges touch."""
     return _invert((*_invert(ports), *others))

@@ -10,6 +10,9 @@
     from a node that a rule names, for its ports and destination if any   accepted
     anything else, including packets for containers and subnets           dropped
 
+A server's packets into a tunnel go through the same rules with their ends swapped, so that a stream stops when its
+client loses its rights. Flows that this side has started aren't filtered.
+
 Linux accepts a packet for any of its addresses on any interface, so a neighbour could simply go around the tunnels:
 
     any other packet that is                                              is
@@ -37,11 +40,11 @@ import errno
 import os
 import socket
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.access import commit
 from privhelper.addressing import MAX_ATTEMPT, Address, Network
@@ -50,19 +53,21 @@ from privhelper.options import AccessRule, Pinned
 from privhelper.rtnetlink import read_addresses, read_links
 from privhelper.rules import covers, own_address
 from privhelper.service_manager import ServiceManager
-from wesher.common.access.rules import Ports
+from wesher.common.access.rules import Ports, merge_ports
 from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
 from wesher.common.config.options import DISCARD_PORT, join_ports
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher import nftables as nft
 from wesher.launcher.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard import untracked_flows
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
 
 STORED_FD_NAME: Final = "access"
 
 _PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated
+_LATE_PRIORITY: Final = 300  # after a container's answer has been given the published port again
 _EARLY_PRIORITY: Final = -450  # before a packet can leave a fragment behind, or change a tracked connection
 
 _OWN_ADDRESS_CHAIN: Final = "to_overlay_address"
@@ -77,10 +82,33 @@ twice net.core.wmem_max."""
 
 _PAIR_TIMEOUT_MS: Final = 10_000
 
-_FIRST_EPHEMERAL_PORT: Final = 32768
 _UDP_HEADER_BYTES: Final = 8
-_TCP_SYN: Final = 2
-_ECHO_REQUEST: Final = {4: 8, 6: 128}
+
+
+class _Leg(NamedTuple):
+    """One direction of a flow that a peer has started, and where its packets have what the rules match."""
+
+    load_client: Callable[[Network], bytes]
+    load_server: Callable[[Network], bytes]
+    server_route: RouteKey
+    server_port: tuple[int, int]
+    ping_types: Mapping[int, int]  # by IP version
+
+
+_REQUESTS: Final = _Leg(
+    load_client=nft.load_source,
+    load_server=nft.load_destination,
+    server_route=RouteKey.DESTINATION,
+    server_port=nft.DESTINATION_PORT,
+    ping_types={4: 8, 6: 128},
+)
+_ANSWERS: Final = _Leg(
+    load_client=nft.load_destination,
+    load_server=nft.load_source,
+    server_route=RouteKey.SOURCE,
+    server_port=nft.SOURCE_PORT,
+    ping_types={4: 0, 6: 129},
+)
 
 
 def open_access_table(
@@ -118,6 +146,8 @@ def open_access_table(
             manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
 
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        for changes in untracked_flows.list_server_batches(table, flags):
+            commit(Netlink(owner), changes)
         if guests:  # their sets can be so large that they need a message of their own
             commit(Netlink(owner), _add_guest_sets(pinned, guests, flags))
         commit(Netlink(owner), _list_changes(pinned, cluster_port, guests, flags))
@@ -206,7 +236,8 @@ def _list_changes(
     for obsolete_name in nft.read_chain_names(table).difference(wanted_names):
         yield nft.delete_chain(table, obsolete_name)
 
-    yield from _list_set_changes(table, pinned_without_guests, guests_by_rule.values())
+    port_lists = [rule.ports for rule in pinned.allow if rule.ports]
+    yield from _list_set_changes(table, pinned_without_guests, guests_by_rule.values(), port_lists)
 
     for chain in chains:
         for rule in chain.rules:
@@ -219,36 +250,48 @@ def _list_chains(
     guests_by_rule: Mapping[AccessRule, Sequence[Address]],
     guest_nets: Sequence[Network],
 ) -> list[Chain]:
-    """Return the table's chains with their rules: five fixed ones, and one for each distinct list of ports."""
-    incoming_rules = list(_list_incoming_rules(pinned, cluster_port, guests_by_rule, guest_nets))
-    chains = [
+    """Return the table's chains with their rules."""
+    incoming_rules = [
+        *_list_reply_rules(pinned),
+        *_list_admission_rules(_REQUESTS, pinned, cluster_port, guests_by_rule, guest_nets),
+    ]
+    outgoing_rules = [
+        *_list_exemptions_from_answers(pinned),
+        *_list_admission_rules(_ANSWERS, pinned, cluster_port, guests_by_rule, guest_nets),
+    ]
+    labelling_rules = [
+        nft.match_output(pinned.interface) + conditions + nft.set_label(_MAYBE_INBOUND)
+        for conditions in untracked_flows.list_server_conditions()
+    ]
+    return [
         Chain("from_tunnels", incoming_rules, Hook.PREROUTING, _PRIORITY),
-        Chain("to_tunnels", [_label_backward_connections(pinned)], Hook.POSTROUTING, _PRIORITY),
+        Chain("to_tunnels", labelling_rules, Hook.POSTROUTING, _PRIORITY),
+        Chain("answers", outgoing_rules, Hook.POSTROUTING, _LATE_PRIORITY),
         Chain("forged_sources", _drop_forged_sources(pinned, guest_nets), Hook.PREROUTING, _EARLY_PRIORITY),
         Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
         Chain(_OWN_ADDRESS_CHAIN, list(_list_own_address_rules(pinned))),
     ]
 
-    port_lists = dict.fromkeys(rule.ports for rule in pinned.allow if rule.ports)
-    for ports in port_lists:
-        chains.append(Chain(_name_port_chain(ports), _list_port_rules(ports)))
-    return chains
 
-
-def _list_set_changes(table: str, pinned: Pinned, guest_sets: Iterable[Sequence[Address]]) -> Iterator[Change]:
+def _list_set_changes(
+    table: str, pinned: Pinned, guest_sets: Iterable[Sequence[Address]], port_lists: Iterable[Ports]
+) -> Iterator[Change]:
     """Yield the changes that delete the sets that no rule needs any more, and add the missing ones. A set that is
     still needed keeps its addresses, so that a restart loses none of their packets."""
     pair_set = _name_pair_set(pinned)  # the set with which `_list_icmp_errors` compares two addresses
-    wanted = {pair_set}
+    port_sets = {_name_port_set(ports): ports for ports in port_lists}
+    wanted = {pair_set, *port_sets}
     wanted.update(name_guest_set(addresses) for addresses in guest_sets)
     wanted.update(name_set(pinned, rule.pattern) for rule in pinned.allow)
-    present = nft.read_set_names(table)
+    present = nft.read_set_names(table) - untracked_flows.SET_NAMES
 
     for name in present - wanted:
         yield nft.delete_set(table, name)
     for set_id, name in enumerate(sorted(wanted - present)):
         if name == pair_set:
             yield nft.add_pair_set(table, name, pinned.overlay_net, set_id, _PAIR_TIMEOUT_MS)
+        elif name in port_sets:
+            yield from nft.add_port_ranges(table, name, merge_ports(port_sets[name]), set_id)
         else:
             yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
 
@@ -258,27 +301,8 @@ def _name_pair_set(pinned: Pinned) -> str:
     return f"twins_ipv{pinned.overlay_net.version}"
 
 
-def _label_backward_connections(pinned: Pinned) -> bytes:
-    """Return the rule that labels a TCP connection if tracking first sees it in midstream, leaving a server's port.
-
-    A client can have its connection forgotten, even with packets that are dropped. The server's next packet then looks
-    like the start of a connection, and all that the client sends like replies. Ephemeral ports are exempt, so that
-    outgoing connections from before the first rule keep working.
-    """
-    leaves = nft.match_output(pinned.interface) + nft.match_state(State.NEW)
-    lacks_syn = nft.match_protocol(socket.IPPROTO_TCP) + nft.match_other_tcp_flags(_TCP_SYN, _TCP_SYN)
-    from_server = nft.match_field(nft.SOURCE_PORT, _FIRST_EPHEMERAL_PORT - 1, Comparison.AT_MOST)
-    return leaves + lacks_syn + from_server + nft.set_label(_MAYBE_INBOUND)
-
-
-def _list_incoming_rules(
-    pinned: Pinned,
-    cluster_port: int,
-    guests_by_rule: Mapping[AccessRule, Sequence[Address]],
-    guest_nets: Sequence[Network],
-) -> Iterator[bytes]:
-    """Yield the rules for packets from a tunnel, as in the first table at the top of this module."""
-    overlay = pinned.overlay_net
+def _list_reply_rules(pinned: Pinned) -> Iterator[bytes]:
+    """Yield the rules that accept a tunnel's replies and ICMP errors, from anybody."""
     yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()  # other chains filter these packets
 
     # Label the flows that start in a tunnel, so that `_match_reply` never matches them. Without the label, a hostile
@@ -288,24 +312,48 @@ def _list_incoming_rules(
     # 3. The peer sends from B's gossip port to A:22. The kernel takes that for a reply to step 1, and lets it in.
     yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
 
-    # Replies, ICMP errors and pings, from anybody.
     yield _match_reply() + nft.accept()
     for conditions in _list_icmp_errors(pinned):
         yield conditions + nft.accept()
-    is_ping = nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
-    yield nft.match_local_route(RouteKey.DESTINATION) + is_ping + nft.accept()
+
+
+def _list_exemptions_from_answers(pinned: Pinned) -> list[bytes]:
+    """Return the rules that accept every outgoing packet but a server's answers into a tunnel."""
+    is_own_flow = nft.match_direction(Direction.ORIGINAL) + nft.match_without_label(_MAYBE_INBOUND)
+    return [
+        nft.match_output(pinned.interface, Comparison.NOT_EQUAL) + nft.accept(),
+        is_own_flow + nft.accept(),
+        # This spares ICMP errors, and a flow's first packet: the kernel forgets a flow if that is dropped, and its
+        # label with it.
+        nft.match_other_state(State.ESTABLISHED) + nft.accept(),
+    ]
+
+
+def _list_admission_rules(
+    leg: _Leg,
+    pinned: Pinned,
+    cluster_port: int,
+    guests_by_rule: Mapping[AccessRule, Sequence[Address]],
+    guest_nets: Sequence[Network],
+) -> Iterator[bytes]:
+    """Yield the rules that accept one `leg` of the flows that peers may start, and drop all else."""
+    overlay = pinned.overlay_net
+    is_served_here = nft.match_local_route(leg.server_route)  # the slowest condition, so it comes last
+
+    is_ping = nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, leg.ping_types[overlay.version])
+    yield is_ping + is_served_here + nft.accept()
 
     # Guests get what the access rules grant them. Everything else from their networks is dropped.
     for rule, addresses in guests_by_rule.items():
-        yield _admit(overlay, name_guest_set(addresses), rule)
+        yield from _admit(leg, overlay, name_guest_set(addresses), rule)
     for net in guest_nets:
-        yield _match_source(net) + nft.count_and_drop()
+        yield nft.match_family(net) + leg.load_client(net) + nft.compare_network(net) + nft.count_and_drop()
 
     # Every node may reach wesher's own ports. Anything more takes an access rule.
-    for conditions in _list_requests(pinned, cluster_port):
-        yield conditions + nft.accept()
+    for conditions in _list_own_ports(leg, pinned, cluster_port):
+        yield conditions + is_served_here + nft.accept()
     for rule in pinned.allow:
-        yield _admit(overlay, name_set(pinned, rule.pattern), rule)
+        yield from _admit(leg, overlay, name_set(pinned, rule.pattern), rule)
     yield nft.count_and_drop()
 
 
@@ -351,41 +399,37 @@ def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
             yield is_related + nft.match_icmp(subnet) + is_in_subnet
 
 
-def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
-    """Yield the conditions under which any node may start a flow."""
-    local = nft.match_local_route(RouteKey.DESTINATION)
-    yield local + nft.match_ports(socket.IPPROTO_TCP, cluster_port, cluster_port)
-    yield local + nft.match_ports(socket.IPPROTO_UDP, cluster_port, cluster_port)
-    yield local + nft.match_ports(socket.IPPROTO_UDP, pinned.wireguard_port, pinned.wireguard_port)
+def _list_own_ports(leg: _Leg, pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
+    """Yield the conditions for the flows that any node may start."""
+    is_tcp = nft.match_protocol(socket.IPPROTO_TCP)
+    is_udp = nft.match_protocol(socket.IPPROTO_UDP)
+    yield is_tcp + nft.match_field(leg.server_port, cluster_port)
+    yield is_udp + nft.match_field(leg.server_port, cluster_port)
+    yield is_udp + nft.match_field(leg.server_port, pinned.wireguard_port)
     # Other nodes test their tunnel with an empty datagram, and reset it unless the kernel answers (tunnel_silence.py).
     is_empty = nft.match_field(nft.UDP_LENGTH, _UDP_HEADER_BYTES)
-    yield local + nft.match_ports(socket.IPPROTO_UDP, DISCARD_PORT, DISCARD_PORT) + is_empty
+    yield is_udp + nft.match_field(leg.server_port, DISCARD_PORT) + is_empty
 
 
-def _admit(overlay: Network, set_name: str, rule: AccessRule) -> bytes:
-    """Return the nftables rule that grants the addresses in a set what the access `rule` allows. Nodes and guests share
-    a chain with the rule's ports, which keeps the largest table within one message."""
+def _admit(leg: _Leg, overlay: Network, set_name: str, rule: AccessRule) -> Iterator[bytes]:
+    """Yield the nftables rules that grant the addresses in a set what the access `rule` allows."""
     # The helper withdraws an address by adding and deleting it in one transaction. A lookup that overlaps the commit
     # can find it even if it never was in the set. So the rule looks twice: the second lookup begins after the commit.
-    is_in_set = nft.load_source(overlay) + nft.look_up(set_name)
+    is_in_set = leg.load_client(overlay) + nft.look_up(set_name)
     conditions = nft.match_family(overlay) + is_in_set + is_in_set
     if rule.destination is not None:
-        conditions += nft.load_destination(overlay) + nft.compare_network(rule.destination)
+        conditions += leg.load_server(overlay) + nft.compare_network(rule.destination)
 
-    verdict = nft.jump(_name_port_chain(rule.ports)) if rule.ports else nft.accept()
-    return conditions + verdict
+    if not rule.ports:
+        yield conditions + nft.accept()
+        return
+    is_to_port = nft.match_field_in_set(leg.server_port, _name_port_set(rule.ports))
+    for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+        yield nft.match_protocol(protocol) + conditions + is_to_port + nft.accept()
 
 
-def _name_port_chain(ports: Ports) -> str:
+def _name_port_set(ports: Ports) -> str:
     return "ports_" + join_ports(ports).replace("+", "_")
-
-
-def _list_port_rules(ports: Ports) -> list[bytes]:
-    rules = []
-    for first, last in ports:
-        for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
-            rules.append(nft.match_ports(protocol, first, last) + nft.accept())
-    return rules
 
 
 def _match_source(net: Network) -> bytes:

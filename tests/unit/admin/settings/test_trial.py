@@ -17,9 +17,10 @@ from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.proof import Proof
 from wesher.admin.settings import trial, verdict
-from wesher.admin.settings.clients import Client, list_clients, parse_clients
+from wesher.admin.settings.clients import Client, list_clients, select_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.verdict import Observation, find_regression
+from wesher.common.host.socket_table import parse_sockets
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Fault
@@ -216,6 +217,7 @@ def test_only_inbound_connections_from_other_hosts_are_clients() -> None:
        0: 00000000000000000000000000000000:0016 00000000000000000000000000000000:0000 0A
        1: 0000000000000000FFFF00000100000A:0016 0000000000000000FFFF00000200000A:C002 01
        2: 000000FD000000000000000001000000:0016 000000FD000000000000000002000000:C003 01"""
-    assert parse_clients(table) == [OUTSIDE, INSIDE, Client(ip_address("fd00::2"), ip_address("fd00::1"), 22)]
+    clients = select_clients(parse_sockets("tcp", table))
+    assert clients == [OUTSIDE, INSIDE, Client(ip_address("fd00::2"), ip_address("fd00::1"), 22)]
     with socket.create_server(("127.0.0.2", 0)) as server, socket.create_connection(server.getsockname()):
         assert not any(client.local.is_loopback for client in list_clients())
