@@ -28,7 +28,7 @@ from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import describe_value, parse_overlay_net, parse_port, parse_subnet
 from wesher.common.host import clock
-from wesher.common.host.files import find_output_file, is_output_exposed
+from wesher.common.host.files import find_output_file
 from wesher.common.output import messages
 from wesher.common.output.guest_app import (
     FILE_NAME_RULE,
@@ -38,6 +38,7 @@ from wesher.common.output.guest_app import (
     suggest_file_name,
 )
 from wesher.common.output.messages import CommandError
+from wesher.common.output.secret import make_output_private
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wording.advice import adapt_commands
@@ -163,6 +164,7 @@ def guest_add(
 
     In an IPv4 mesh with an owner, use `wesher-owner guest add` instead.
     """
+    make_output_private()
     _refuse_if_owned(name, daemon)
     with guest_link.lock_file() as old_text:
         guest_link.require_unclaimed(old_text)
@@ -369,8 +371,6 @@ def _list_next_steps(guest: Guest, link: GuestsLink, port: int, *, has_picture: 
     """Yield the hints that follow a new guest's configuration. `port` is the one that the guest connects to."""
     if has_picture:
         yield "Scan this with the WireGuard app. It is shown only once."
-    elif is_output_exposed():
-        yield "Other users can read this file, which contains the guest's private key. Run `chmod 600` on it."
     output = find_output_file()
     if output and not is_importable(output):
         yield f"Rename the file to {suggest_file_name(guest.name)}, because some apps only import {FILE_NAME_RULE}."

@@ -36,6 +36,7 @@ from wesher.common.host.release import find_release
 from wesher.common.host.repack import write_installer
 from wesher.common.output.messages import UserError, warn
 from wesher.common.output.screen import format_prose
+from wesher.common.output.secret import make_output_private
 from wesher.common.service.instance import Settings
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
 from wesher.common.wire.endpoint import is_private
@@ -66,6 +67,7 @@ def invite(*, daemon: Daemon, at: str, installer: bool) -> None:
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
+    make_output_private()
     if not installer:
         _invite(daemon, at, release=None)
         return

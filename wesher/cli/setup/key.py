@@ -26,6 +26,7 @@ from wesher.common.config.options import OPTIONS_BY_NAME
 from wesher.common.host.clock import EPOCH_2020
 from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import paint
+from wesher.common.output.secret import make_output_private
 from wesher.common.parsing.bounded_json import to_json
 from wesher.common.wording.text import Colour, Name, abbreviate_list, format_duration, format_table
 from wesher.launcher.keys import read_key_file
@@ -63,6 +64,7 @@ def key_show(*, as_json: bool, daemon: Daemon) -> None:
 
     Needs root or the agent's group.
     """
+    make_output_private()
     answer = to_json(daemon.get(Key))
     if as_json:
         click.echo(json.dumps(answer))

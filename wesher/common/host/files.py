@@ -182,9 +182,3 @@ def find_output_file() -> str | None:
         if os.path.isfile(path):
             return path
     return None
-
-
-def is_output_exposed() -> bool:
-    """Return whether the standard output is redirected to a file whose mode lets other users read it."""
-    mode = os.fstat(1).st_mode
-    return stat.S_ISREG(mode) and bool(mode & (stat.S_IRGRP | stat.S_IROTH))

@@ -20,10 +20,10 @@ from wesher.common.admission.token import Invitation, decode_token, encode_token
 from wesher.common.config.changes import BY_VARIABLE, SETTABLE
 from wesher.common.config.options import describe_value
 from wesher.common.host.clock import format_date
-from wesher.common.host.files import is_output_exposed
 from wesher.common.mesh_file.inventory import Inventory, check_node_name
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError
+from wesher.common.output.secret import make_output_private
 from wesher.common.rpc.protocol import Facts, Running
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list
@@ -225,9 +225,8 @@ def _list_used_networks(facts: Mapping[str, Facts], inventory: Inventory) -> set
 
 
 def _show_token(invitation: Invitation, file: MeshFile) -> None:
+    make_output_private()
     terminal.show(encode_token(replace(invitation, needs_rules=file.has_rules)))
-    if is_output_exposed():
-        terminal.warn("other users can read the file that the token went to; run `chmod 600` on it")
 
 
 def _list_token_warnings(signing: Signing, grant: Grant, file: MeshFile) -> Iterator[str]:
