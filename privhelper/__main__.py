@@ -201,16 +201,12 @@ def _log_exit(log: Log, reason: str, cleanup_error: str | None, *, is_error: boo
 
 def _clean_up(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None:
     """Clean up before the exit. Return the text of the first OSError, or None if there was none."""
-
-    def close_hosts_file_and_maybe_unblock() -> None:
-        mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks)
-
     try:
         if hands_over:  # the tunnels stay up for the next helper
             mesh.save()
-        elif lifetime.is_stopping:  # we were told to stop or restart, so the names and blocking routes may go too
-            try_all(mesh.take_down, close_hosts_file_and_maybe_unblock)
-        else:  # after an error or the agent's exit, the tunnels go, but the names and the blocking routes stay
+        elif lifetime.is_stopping:  # we were told to stop or restart, so the names may go too
+            try_all(mesh.take_down, lambda: mesh.close_hosts_file(keeps_names=lifetime.has_successor))
+        else:  # after an error or the agent's exit, the tunnels go, but the names stay
             mesh.take_down()
     except OSError as error:
         return error.strerror

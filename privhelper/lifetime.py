@@ -1,4 +1,4 @@
-"""When the helper exits, with what status, and whether it lifts the blocking routes (routes.py) on its way out.
+"""When the helper exits, with what status, and whether it leaves the tunnels to the next one.
 
 `Lifetime` is a pure state machine that holds all the rules. They depend on the layout: either the launcher has started
 the only agent, or the helper listens on a socket and serves one agent after another.
@@ -14,9 +14,8 @@ the only agent, or the helper listens on a socket and serves one agent after ano
     a violation                   exit 1, because the agent is broken or hostile (__main__.py)
     the link or key is gone       exit 1 (__main__.py)
 
-**Only STOP unblocks addresses.** It is a signal, so it comes from an administrator and never from an agent. With a
-successor not even STOP unblocks them, because it may be part of a shutdown during which other services still send.
-Likewise, only a signal removes the names from the hosts file, and only without a successor (names.py).
+**No exit unblocks an address** (routes.py), because other programs go on sending. Only a signal removes the names from
+the hosts file, and only without a successor (names.py). A signal comes from an administrator, never from an agent.
 
 RESTART comes from a signal too, or from the hosts file being replaced. The next helper always inherits the blocked
 addresses. A *successor*, which the service manager starts right away, also inherits the link with its key, peers and
@@ -67,7 +66,6 @@ class Lifetime:
     end_at: float = NEVER
     status: int = 0
     reason: str = ""  # for the log
-    unblocks: bool = False
     hands_over: bool = False  # everything stays as it is, for the successor
 
     def after(self, cause: Cause, now: float) -> Self:
@@ -80,7 +78,7 @@ class Lifetime:
             case Cause.DISCONNECT:
                 return self._after_disconnect(now)
             case Cause.STOP:
-                return self._after_stop(now)
+                return self._schedule_exit(now)
             case Cause.RESTART:
                 return self._after_restart(now)
             case Cause.RELOAD:
@@ -121,16 +119,9 @@ class Lifetime:
         reason = f"no agent connected within {self.linger:.0f} s; removing all tunnels and exiting"
         return replace(self, has_agent=False, end_at=now + self.linger, reason=reason)
 
-    def _after_stop(self, now: float) -> Self:
-        """Return the state after STOP. Without a successor, this is the only exit that removes the blocking routes."""
-        stopping = self._schedule_exit(now)
-        if self.has_successor:
-            return stopping
-        return replace(stopping, unblocks=True)
-
     def _after_restart(self, now: float) -> Self:
         """Return the state after RESTART. If possible, the helper exits at once and leaves the tunnels to its
-        successor. Otherwise it exits as after STOP, but unblocks nothing."""
+        successor. Otherwise it exits as after STOP."""
         if self.has_successor and self._is_in_service:
             return replace(self, end_at=now, hands_over=True, is_stopping=True, reason="")
         return self._schedule_exit(now)

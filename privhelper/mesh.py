@@ -4,7 +4,7 @@ An address is *blocked* before it gets a tunnel or becomes this node's own: from
 tunnel or nowhere (routes.py). No request unblocks it. Only time and the administrator do:
 
     - it has had no tunnel for BLOCKED_FOR_S, or the administrator has configured a network that covers it (`check`)
-    - the administrator stops a helper that was started by hand (`shut_down`), or leaves the mesh
+    - the administrator leaves the mesh (wesher/launcher/wireguard/unblocking.py)
 
 `Mesh` keeps several tables. They overlap, because WireGuard's peers outlive a helper, a change can fail halfway, and an
 address and its name outlive their peer.
@@ -270,18 +270,24 @@ class Mesh:
         own_address = self.routes.assigned if self.routes.assigned in self.blocked else None
         return self.names.write(held=held_addresses, own_address=own_address)
 
-    def shut_down(self, *, keeps_names: bool, unblocks: bool) -> None:
+    def close_hosts_file(self, *, keeps_names: bool) -> None:
         """Finish a stop that the administrator has asked for, by writing the hosts file for the last time. Call
-        `take_down` first. With `unblocks`, also release all names and remove the blocking routes.
+        `take_down` first.
 
         With `keeps_names`, the names stay in the hosts file. A name must never point to an address that isn't blocked,
         so that is safe only for a service, which blocks the recorded addresses again at boot.
         """
-        steps: list[Callable[[], None]] = [partial(self._close_hosts_file, keeps_names=keeps_names)]
-        if unblocks:  # the record of the addresses stays, so that the next start blocks them again
-            self.names.release(*self.names.entries)
-            steps += [self.save, self._unblock_all]
-        try_all(*steps)
+        hosts = self.names.hosts
+        if hosts is None:
+            return
+
+        if not keeps_names:
+            hosts.write({}, at_exit=True)
+        elif not hosts.is_replaced():
+            # Only the addresses in the record are blocked again at boot.
+            unrecorded = [address for address in self.names.entries if str(address) not in self.record.saved]
+            self.names.release(*unrecorded)
+            self.names.write(held=(), at_exit=True)
 
     def save(self) -> None:
         """Write the blocked addresses and the names to disk, for the next helper.
@@ -590,24 +596,6 @@ class Mesh:
             and address not in around.used_by_other_instances
             and not self._is_block_needless(address, around)
         )
-
-    def _close_hosts_file(self, *, keeps_names: bool) -> None:
-        """Write the hosts file for the last time: with no names, or with those that will be safe after a reboot."""
-        hosts = self.names.hosts
-        if hosts is None:
-            return
-
-        if not keeps_names:
-            hosts.write({}, at_exit=True)
-        elif not hosts.is_replaced():
-            # Only the addresses in the record are blocked again at boot.
-            unrecorded = [address for address in self.names.entries if str(address) not in self.record.saved]
-            self.names.release(*unrecorded)
-            self.names.write(held=(), at_exit=True)
-
-    def _unblock_all(self) -> None:
-        direct_routes = self.host.read_own_routes().direct
-        self.routes.unblock_all(self.blocked, direct_routes)
 
     def _write_names_and_unblock(self) -> None:
         """Write the current names to the hosts file, and then unblock the addresses that no longer need a block."""

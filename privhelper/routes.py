@@ -165,14 +165,6 @@ class Routes:
             self._delete(rt.DELETE_ADDRESS, self._encode_address(self.assigned))
         self._delete(rt.NEW_LINK, self._encode_link() + attribute(rt.IFLA_ALIAS, b""))  # it is no longer wesher's
 
-    def unblock_all(self, blocked: Iterable[Address], direct: Iterable[tuple[Network, int]]) -> None:
-        """Unblock the addresses and the accepted subnets, and remove the `direct` routes and the rule."""
-        for to in (*blocked, *self._pinned.accepted_subnets):
-            self.unblock(to)
-        for subnet, link in direct:
-            self._delete(rt.DELETE_ROUTE, self._encode_direct(subnet, link))
-        self._delete(rt.DELETE_RULE, self._encode_rule())
-
     # --- undoing other programs' changes; `repair_link` and `repair` return a short label for each fault
 
     def repair_link(self) -> list[str]:

@@ -238,10 +238,6 @@ class FakeLink:
         self.lose()
         self.assigned = None
 
-    def unblock_all(self, blocked: Iterable[Address], _direct: Iterable[tuple[Network, int]]) -> None:
-        for address in blocked:
-            self.unblock(address)
-
     def repair_link(self) -> list[str]:
         if not self.is_there:
             raise TunnelsLost("the interface was deleted")

@@ -112,7 +112,8 @@ class Link:
             self.blocked.remove(address)
 
     def unblock_all(self) -> None:
-        self.routes.unblock_all(self.blocked, self.host.read_own_routes().direct)
+        with closing(links.open_rtnetlink()) as routing:
+            unblock_addresses(routing, self.pinned.interface)
 
     def delete(self) -> None:
         self.routes.delete_link(self.blocked)

@@ -292,6 +292,10 @@ def test_a_crashed_node_leaves_the_addresses_of_its_peers_closed(
 
     again.signal(signal.SIGTERM)
     assert again.wait(10) == 0
+    assert pair.leads_nowhere()
+    pair.assert_nothing_in_clear()
+
+    pair.sender.wesher("leave")
     assert pair.is_open()
     assert closed_addresses(pair.sender) == 0
 

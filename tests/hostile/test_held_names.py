@@ -140,8 +140,7 @@ def test_filling_the_disk_keeps_no_name_out_of_the_record(machine: HelperMachine
         node.run("umount", directory)
 
 
-def test_a_stop_removes_the_names_only_if_it_unblocks_their_addresses(machine: HelperMachine) -> None:
-    """The service keeps both."""
+def test_a_stop_removes_the_names_only_if_no_boot_will_block_their_addresses(machine: HelperMachine) -> None:
     machine.stop()
     machine.start_helper(*OWNED, is_service=True)
     helper = machine.ensure_helper(*OWNED)

@@ -294,7 +294,7 @@ class Helper:
             self.mesh.take_down()
         if lifetime.is_stopping:
             with suppress(OSError):
-                self.mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks)
+                self.mesh.close_hosts_file(keeps_names=lifetime.has_successor)
         self.kill()
         for line in self._connections:
             line.end()

@@ -346,13 +346,13 @@ class Life:
             assert holder is None or holder.name.lower() in (folded, bare), "a name for another node"
 
     def end(self) -> None:
-        """Take everything down, as after a stop by hand. If the kernel works, nothing may remain."""
+        """Take everything down, as after a stop by hand. If the kernel works, only the blocks may remain."""
         self.kernel.recover()
         self.mesh.take_down()
-        self.mesh.shut_down(keeps_names=False, unblocks=True)
+        self.mesh.close_hosts_file(keeps_names=False)
         assert (self.device.peers, self.device.allowed, self.device.key) == ({}, {}, None)
         assert (self.link.is_there, self.link.address) == (False, None)
-        assert self.link.routes == self.link.blocked == set()
+        assert self.link.routes == set()
         assert self.hosts.content == OPERATOR
         self.hosts.file.close()
 

@@ -70,14 +70,14 @@ def test_an_address_stays_blocked_for_three_days_after_its_tunnel_whatever_the_a
     assert helper.rebooted().link.blocked.isdisjoint([A.overlay_addr])
 
 
-@pytest.mark.guards("F-85")
-def test_bye_unblocks_nothing_but_the_administrator_does() -> None:
+@pytest.mark.guards("F-85", "F-86")
+def test_neither_bye_nor_a_stop_unblocks_anything() -> None:
     helper = Helper().configured(A, B)
     helper.drop(A)
     helper.send(Op.BYE)
     assert helper.link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
     helper.stop(is_service=False)
-    assert helper.link.blocked == set()
+    assert helper.link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
     assert helper.rebooted().link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
 
 

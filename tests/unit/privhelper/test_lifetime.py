@@ -84,24 +84,6 @@ HISTORIES = [causes for length in range(6) for causes in product(Cause, repeat=l
 
 
 @pytest.mark.full
-@pytest.mark.guards("F-85", "F-86")
-@pytest.mark.parametrize("linger", [LAUNCHED, LISTENING])
-def test_only_a_stop_by_the_administrator_opens_addresses(linger: float | None) -> None:
-    """Nothing that an agent does opens them, before or after the signal, and nothing that it does prevents it."""
-    for causes in HISTORIES:
-        assert live(linger, *causes).unblocks is (STOP in causes)
-
-
-def test_nothing_opens_addresses_under_a_service_manager() -> None:
-    """A stop may be part of a shutdown, during which other services are still sending."""
-    for causes in HISTORIES:
-        lifetime = Lifetime(START, LINGER, has_successor=True)
-        for number, cause in enumerate(causes, start=1):
-            lifetime = lifetime.after(cause, START + number)
-        assert not lifetime.unblocks
-
-
-@pytest.mark.full
 def test_an_agent_can_neither_keep_a_stopped_helper_nor_end_a_listening_one_all_the_time() -> None:
     """After the first signal, the helper ends within ten seconds. Without one, it runs for two seconds at least."""
     for causes in HISTORIES:

@@ -676,21 +676,10 @@ def test_the_operators_line_wins_for_as_long_as_it_is_there(is_held: bool) -> No
     assert helper.lines == lines_of(node)
 
 
-def test_a_stop_by_hand_removes_the_names_before_it_unblocks_their_addresses() -> None:
-    helper = Helper().configured(A, B)
-    helper.drop(A)
-    helper.stop(is_service=False)
-    steps = [verb for verb, _ in helper.pop_steps()]
-    assert steps.index("hosts") < steps.index("unblock")
-    assert (helper.lines, helper.link.blocked) == (set(), set())
-    assert helper.rebooted().lines == set()
-
-
-def test_a_container_has_no_names_while_it_is_stopped_and_gets_them_back() -> None:
+def test_without_the_service_a_node_has_no_names_while_it_is_stopped_and_gets_them_back() -> None:
     """Nothing would block the addresses after a reboot of its host."""
     helper = Helper().configured(A)
-    helper.mesh.take_down()
-    helper.mesh.shut_down(keeps_names=False, unblocks=False)
+    helper.stop(is_service=False)
     assert helper.lines == set()
     assert helper.rebooted().lines == lines_of(A)
 

@@ -97,8 +97,7 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
 def find_former_interface(key_dir: str, interface: str) -> str | None:
     """Return the name that `interface` had before a rename, or None if there is no sign of one.
 
-    A rename shows in that `interface` has no record, while exactly one other name has a record with addresses. A mesh
-    that was run by hand doesn't count, because it unblocks them when it stops.
+    A rename shows in that `interface` has no record, while exactly one other name has a record with addresses.
     """
     with suppress(OSError):
         if has_record(key_dir, interface):

@@ -1,6 +1,6 @@
 """Remove the blocking routes that a helper has left behind (privhelper/routes.py). `sudo wesher leave` does this.
 
-Only an administrator may unblock an address (privhelper/lifetime.py), so nothing here asks the agent. A running helper
+Only an administrator may unblock an address (privhelper/mesh.py), so nothing here asks the agent. A running helper
 gets SIGTERM first. Any names that it leaves in the hosts file go before the routes.
 """
 
