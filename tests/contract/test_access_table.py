@@ -26,8 +26,8 @@ from tests.lab.namespaces import inside
 from wesher.admin.settings.clients import Client, is_outsider, list_tracked_clients
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, leave_out_guests
 from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
+from wesher.common.host.nftables import NETLINK_NETFILTER
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
-from wesher.launcher.nftables import NETLINK_NETFILTER
 from wesher.launcher.wireguard import access_table
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table

@@ -22,13 +22,13 @@ from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNED, OWNER, approve, start_approved, start_signed
 from tests.lab.requirements import HAS_LASTING_TABLES, needs_lasting_tables
 from wesher.common.access.rules import digest_rules
+from wesher.common.host.nftables import NETLINK_NETFILTER
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import CheckRename, Losses
 from wesher.common.rpc.rules_reports import RulesReports
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
-from wesher.launcher.nftables import NETLINK_NETFILTER
 
 pytestmark = pytest.mark.root
 

@@ -19,9 +19,9 @@ from privhelper.netlink import connect
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.common.host.nftables import delete_if_present, has_table
 from wesher.common.host.users import resolve_agent_user
 from wesher.common.service.systemd import Service, read_command, read_service
-from wesher.launcher.nftables import delete_if_present, has_table
 from wesher.launcher.sandbox.egress import Egress, delete_table, load_owned_table, load_table, name_table, open_owner
 from wesher.launcher.sockets import take_listen_fds, wait_for_barrier
 

@@ -44,13 +44,13 @@ from privhelper.rules import LOOPBACK, MIN_NAT_PORT
 from wesher.common.config.destinations import Destination
 from wesher.common.config.options import DISCARD_PORT, DNS_PORT
 from wesher.common.dns.files import read_upstreams
+from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.nftables import Chain, Comparison, Hook, TableFlag
 from wesher.common.host.processes import has_processes
 from wesher.common.host.programs import find_program, run_program
 from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
-from wesher.launcher import nftables as nft
-from wesher.launcher.nftables import Chain, Comparison, Hook, TableFlag
 
 METADATA_SERVICES: Final = (
     ip_network("169.254.0.0/16"),  # most clouds

@@ -56,9 +56,9 @@ from privhelper.service_manager import ServiceManager
 from wesher.common.access.rules import Ports, merge_ports
 from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
 from wesher.common.config.options import DISCARD_PORT, join_ports
+from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.launcher import nftables as nft
-from wesher.launcher.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
+from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
