@@ -342,7 +342,7 @@ def test_another_mesh_on_the_host_neither_sees_nor_meets_the_guests(served: Scen
     facts = ask(hub, GetFacts(), "wesher@lab")
     assert (facts.guests, facts.guest_interface) == ((), None)
     assert isinstance(ask(hub, SERVE, "wesher@lab"), Refusal)
-    tell(hub, RETIRE_ANNA, "wesher@lab")
+    assert isinstance(ask(hub, RETIRE_ANNA, "wesher@lab"), Refusal)
     tell(hub, ServeGuests(net=None), "wesher@lab")
     tell(hub, SERVE)
     served.connect(served.anna, 2)

@@ -187,10 +187,14 @@ def retire_guests(unit: str, request: RetireGuests) -> Done:
 
 def _remove_guests(instance: Instance, text: str, unwanted: Retired) -> tuple[str, ...]:
     """Remove the guests with these keys or addresses from the link, whose file has this `text`, and return any
-    warnings. If the file can't be written, they are still disconnected, and UserError is raised."""
-    if _is_foreign(text, instance):
-        return ()
+    warnings. Raises UserError if another mesh serves one of these keys, or if the file can't be written. In the second
+    case, the guests are still disconnected."""
     keys = {encode_key(key) for key in unwanted.keys}
+    if _is_foreign(text, instance):
+        if remove_peers(text, keys) != text:
+            raise _make_foreign_error(text, "serves such a guest")
+        return ()
+
     keys |= find_keys(text, unwanted.addresses)
     new_text = remove_peers(text, keys)
     if new_text == text:  # none of them is in the file, but they may still be on the running link
@@ -210,6 +214,13 @@ def _remove_guests(instance: Instance, text: str, unwanted: Retired) -> tuple[st
     except UserError as error:
         return (str(error),)
     return ()
+
+
+def _make_foreign_error(text: str, what: str) -> CommandError:
+    """Return the error for work that only the mesh which has claimed the link, whose file has this `text`, can do."""
+    claim = read_claim(text)
+    unit = claim.unit if claim else "another"
+    return CommandError(f"{unit}.service {what} on this host; if that is your mesh, correct `unit` in its section")
 
 
 def _make_unsaved_error(cause: UserError) -> CommandError:
@@ -281,13 +292,13 @@ def read_guest_key(unit: str, _request: GetGuestKey) -> GuestKey:
 
 def erase_guest_key(unit: str, request: EraseGuestKey) -> Done:
     """Delete the link's file if it has this key, which another node has taken over. Raises UserError if the link still
-    serves guests, and ValueError if its file is damaged."""
+    serves guests or isn't this mesh's, and ValueError if its file is damaged."""
     _require_host()
     with guest_link.lock_file() as text:
-        if not _is_claimed(text, Instance.of_unit(unit)):
+        if not text or guest_link.derive_public_key(read_link(text).private_key) != encode_key(request.public_key):
             return Done()
-        if guest_link.derive_public_key(read_link(text).private_key) != encode_key(request.public_key):
-            return Done()
+        if _is_foreign(text, Instance.of_unit(unit)):
+            raise _make_foreign_error(text, "has the key that should be erased")
         if not guest_link.is_dormant(text):
             raise CommandError("it still serves guests with the key that should be erased; run the command again")
         guest_link.save_file("")

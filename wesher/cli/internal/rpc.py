@@ -178,9 +178,10 @@ def _conclude(plan: SettingsPlan, outcome: Outcome) -> Done:
         update_forwarding()
 
     warnings = list(outcome.warnings)
-    if plan.service is None and plan.changed:  # wesher runs by hand here, and the text says to restart it
+    needs_restart = plan.service is None and bool(plan.changed)
+    if needs_restart:  # wesher runs by hand here, and the text says to restart it
         warnings.append(outcome.text)
-    return Done(warnings=tuple(warnings))
+    return Done(warnings=tuple(warnings), needs_restart=needs_restart)
 
 
 def _read_values(values: protocol.Values) -> dict[str, str]:

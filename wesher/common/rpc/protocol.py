@@ -84,6 +84,7 @@ class Refusal:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
     warnings: tuple[Text, ...] = ()
+    needs_restart: bool = False  # the new settings are only saved, because systemd doesn't run this node
 
 
 # --- What a node knows

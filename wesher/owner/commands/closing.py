@@ -18,7 +18,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands.effects import Update
 from wesher.owner.commands.lockout import LockoutGuard
-from wesher.owner.remote.session import Session, read_roots_facts
+from wesher.owner.remote.session import Session, check_mesh, read_roots_facts
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, InContainer
 
 _MAX_RESTARTS: Final = 8  # at a time
@@ -79,11 +79,16 @@ class Closing:
                 return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
         answers, failures = self.session.try_each(close, self.updates, limit=_MAX_RESTARTS)
+        closed = []
         for name, answer in answers.items():
             terminal.quote(name, answer.warnings)
+            if answer.needs_restart:
+                self.still_open_nodes.append(name)
+            else:
+                closed.append(name)
         for name, error in failures.items():
             self._give_up(name, error)
-        return list(answers)
+        return closed
 
     def _give_up(self, name: str, error: HostError) -> None:
         self.session.add_failure(name, error)
@@ -105,7 +110,10 @@ class Closing:
 
     def _narrow(self, node: Facts) -> dict[str, str]:
         """Return the part of the node's change that takes access away. Raises HostError if that would cut off one of
-        our logins, if the node runs in containers, or if its settings can't be read."""
+        our logins, if the node runs in containers or isn't in the mesh, or if its settings can't be read."""
+        if self.guard.inventory.owners:
+            check_mesh(self.session.hosts[node.name.raw], node, self.guard.inventory)
+
         present = {variable: value for variable, value in node.settings if variable in BY_VARIABLE}
         try:
             wanted = self.guard.keep_guests(node, self.select_wanted(node))

@@ -36,7 +36,7 @@ from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, expand_word, list_logins
 from wesher.owner.local.trust import list_regrouped
 from wesher.owner.remote.paths import LoginPath
-from wesher.owner.remote.session import Session, check_name, read_facts, read_roots_facts
+from wesher.owner.remote.session import Session, check_mesh, check_name, read_facts, read_roots_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.remote.watchlist import Suspect
 from wesher.owner.signing.record import OwnerRecord
@@ -158,9 +158,8 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     leaving_logins = {name: login for name, login in list_logins(inventory).items() if name in targets.node_words}
     with project.open_session() as session:
         session.log_in(leaving_logins, any_will_do=True)
-        # We don't need the facts. But the survey marks a login as failed if the wrong node answers there, so that we
-        # won't stop wesher on that node.
-        session.survey(leaving_logins)
+        # This marks a login as failed if the wrong node or mesh answers there, so that we won't stop wesher on that.
+        session.each("reading its state", lambda host: check_mesh(host, read_facts(host), inventory), leaving_logins)
         if inventory.owners:
             revoked = _Revocation(project, session, inventory, targets, cut_off).run(consent)
         else:

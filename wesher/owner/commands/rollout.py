@@ -37,7 +37,7 @@ from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import drop_guest_nets
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, Selection, list_logins
-from wesher.owner.remote.session import Session
+from wesher.owner.remote.session import Session, check_mesh
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
 from wesher.owner.terminal import noting
 
@@ -286,12 +286,14 @@ class Rollout:
     def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
         """Ask a node which of its settings the file would change.
 
-        `non_relays` are the nodes that the file keeps from relaying. Raises HostError if the node refuses the settings,
-        or if they would cut off one of our own logins.
+        `non_relays` are the nodes that the file keeps from relaying. Raises HostError if the node isn't in the mesh
+        or refuses the settings, or if they would cut off one of our own logins.
         """
         values = self.file.select(host.name)
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
         facts = self.facts[host.name]
+        if self.file.inventory.owners:  # without any, a host may get its settings before it joins
+            check_mesh(host, facts, self.file.inventory)
 
         try:
             wanted_settings = self._select_wanted(facts)
@@ -301,14 +303,6 @@ class Rollout:
             update = effects.Update.of(dict(facts.settings), _list_changes(answer, values))
         except (KeyError, ValueError):  # an unknown setting, or a value that doesn't parse
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
-        except HostError as error:
-            if isinstance(error, Unreachable):
-                raise
-            # The settings were refused. If the node isn't in the mesh at all, as after a rebuild, report that instead.
-            mesh_requires_approval = bool(self.file.inventory.owners)
-            if mesh_requires_approval and not facts.is_member:
-                raise HostError(f"it is not in the mesh; run: wesher-owner add {host.name}") from None
-            raise
         return NodePlan(request, answer, update)
 
     def _select_wanted(self, facts: Facts) -> dict[str, str]:

@@ -18,6 +18,7 @@ from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
+from wesher.common.service.instance import Settings
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import process, terminal
 from wesher.owner.remote.connection import (
@@ -444,6 +445,25 @@ def check_name(host: Host, facts: Facts) -> Facts:
             f"write {facts.name}={host.login.destination} for its HOST"
         )
     return facts
+
+
+def check_mesh(host: Host, facts: Facts, inventory: Inventory) -> None:
+    """Raise HostError unless the `facts` are those of a node in the inventory's mesh.
+
+    A host answers for any unit, even one that it doesn't have. What is done to the wrong one leaves the node as it was.
+    """
+    if not facts.is_member:
+        raise HostError(
+            f"{host.login.unit}.service is not in the mesh there; correct `unit` in its section or, after a rebuild, "
+            f"run: wesher-owner add {host.name}"
+        )
+
+    net = facts.running.net if facts.running else Settings(dict(facts.settings)).parse_if_valid("overlay-net")
+    if inventory.net is not None and net is not None and net != inventory.net:
+        raise HostError(
+            f"{host.login.unit}.service is in another mesh there, with the overlay net {net} instead of "
+            f"{inventory.net}; correct `unit` in its section"
+        )
 
 
 def read_running(host: Host, *, with_statements: bool = False) -> Running:

@@ -56,6 +56,7 @@ from wesher.owner.process import Outcome
 _SETTINGS_FILE: Final = "settings"
 _GUESTS_FILE: Final = "./guests.conf"
 _LOCK_FILE: Final = "lock"
+_OWN_UNIT: Final = "wesher"
 
 _SIMULATED_REQUESTS: Final = (protocol.GetHealth, protocol.AskMembers)
 
@@ -87,6 +88,7 @@ class Node(FakeHost):
     port: int = 0  # of the guests' link
     clients: Sequence[clients.Client] = ()
     slandered: Sequence[Device] = ()  # the guests that it lies about
+    asked_unit: str = _OWN_UNIT  # of the present request; only its own is installed
 
     @property
     def published(self) -> dict[str, str]:
@@ -133,6 +135,17 @@ class Node(FakeHost):
     def start(self) -> None:
         self.settings = read_variables(files.read_text(str(self.directory / _SETTINGS_FILE)))
 
+    def _run_unwrapped(self, words: list[str], data: bytes) -> Outcome:
+        self.asked_unit = _OWN_UNIT
+        if words[:3] == ["wesher", "rpc", "--unit"]:
+            self.asked_unit = words[3]
+            words = words[:2]
+        return super()._run_unwrapped(words, data)
+
+    @property
+    def is_asked_unit_running(self) -> bool:
+        return self.is_joined and self.asked_unit == _OWN_UNIT
+
     def _run_command(self, words: list[str], data: bytes) -> Outcome:
         if self.trouble is Trouble.HUNG_AGENT and words[:2] in (["wesher", "upgrade"], ["wesher", "leave"]):
             return Outcome(1, b"", "wesher: error: no answer from the agent\n")
@@ -169,9 +182,10 @@ class Node(FakeHost):
             chdir(self.directory),
             patch.object(_host, "node", self),
             patch.object(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(data))),
+            patch.object(advice, "_setup", advice.get_setup()),  # a request may change it
             redirect_stdout(io.StringIO()) as output,
         ):
-            rpc.rpc.callback("wesher")
+            rpc.rpc.callback(self.asked_unit)
         answer = protocol.decode(output.getvalue().encode(), *_list_messages())
 
         if isinstance(answer, protocol.Done):
@@ -196,7 +210,7 @@ class Node(FakeHost):
     # --- The agent
 
     def ask_agent(self, kind: type[_T], arguments: Mapping[str, Any]) -> object:
-        if not self.is_joined:
+        if not self.is_asked_unit_running:
             raise client.DaemonNotRunning("no daemon is listening")
         if self.trouble is Trouble.HUNG_AGENT:
             raise client.ControlSocketError("no answer from the agent")
@@ -317,7 +331,9 @@ class _Host:
     node: Any = None
     counter: Iterator[int] = field(default_factory=count)
 
-    def find_service(self, unit: str) -> systemd.Service:
+    def find_service(self, unit: str) -> systemd.Service | None:
+        if unit != _OWN_UNIT:
+            return None
         properties = {
             "Id": unit,
             "ActiveState": "active" if self.node.is_joined else "inactive",
@@ -331,7 +347,7 @@ class _Host:
         return "wesher.service did not start in time" if self.node.trouble is Trouble.HUNG_AGENT else ""
 
     def read_helper(self, _path: str) -> tuple[Any, int | None]:
-        if self.node is None or not self.node.is_joined:
+        if self.node is None or not self.node.is_asked_unit_running:
             return running_helper._Content(), None
         return running_helper._Content(tuple(self.node.published.items()), ("/etc/hosts",)), 1
 
@@ -435,6 +451,5 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guest_link, "os", SimpleNamespace(**{**vars(os), "geteuid": lambda: 0}))
     monkeypatch.setattr("wesher.admin.settings.applying.find_local_overlaps", _ignore)
     monkeypatch.setattr("wesher.admin.settings.verdict.measure_round_trip", lambda *_: 1.0)
-    monkeypatch.setattr(advice, "_setup", advice.get_setup())  # a trial changes it
     monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=_ignore))
     monkeypatch.setattr(os, "fsync", _host.sync)

@@ -6,6 +6,7 @@ against the nodes of nodes.py, and stands in for ssh, so that a login only works
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
 import shutil
@@ -21,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 import tomlkit
-from hypothesis import note
+from hypothesis import currently_in_test_context, note
 
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT
@@ -236,7 +237,7 @@ class Team:
         done = self._sit_down(person).run(words, has_key=False)
         self.desk.network.calls.clear()
         self.gossip()
-        note(f"{person}$ wesher-owner {words}\n{done.screen}(status {done.status})")
+        _note(f"{person}$ wesher-owner {words}\n{done.screen}(status {done.status})")
 
         self.command.final_rights = self.list_rights()
         variables = re.findall(r"recreate both of wesher's with:? (.*)", done.screen)
@@ -369,11 +370,11 @@ class Team:
         return {key for key, witnesses in self.world.witnesses.items() if witnesses & available}
 
     def list_reached(self, person: str, file: Tables) -> set[str]:
-        """Return the honest nodes to which the person can log in."""
+        """Return the honest nodes to which the person can log in, and whose unit the file has right."""
         reached = set()
         for name, host in list_logins(file).items():
             is_honest = self.world.nodes[name].trouble not in LIES and name not in self.world.stolen
-            if is_honest and self._answers(person, host):
+            if is_honest and self._answers(person, host) and "unit" not in file[name]:
                 reached.add(name)
         return reached
 
@@ -397,6 +398,14 @@ class Team:
             if any(meaning.matches(pattern, device.name) for pattern in patterns):
                 keys.add(device.key)
         return keys
+
+
+def _note(text: str) -> None:
+    """Keep a text for the report of a failure."""
+    if currently_in_test_context():
+        note(text)
+    else:
+        logging.getLogger(__name__).warning(text)
 
 
 def list_logins(file: Tables) -> dict[str, str]:

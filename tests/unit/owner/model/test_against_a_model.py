@@ -1,9 +1,9 @@
 """wesher-owner keeps its promises in random histories.
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
-sleep, lie or are rebuilt, the guests move or get a new key for their hub, days pass, and commands are interrupted. The
-nodes run their real code (nodes.py), and an independent model (meaning.py) works out who can reach what after every
-request, so the promises also hold in mid-command.
+sleep, lie or are rebuilt, logins name the wrong unit, the guests move or get a new key for their hub, days pass, and
+commands are interrupted. The nodes run their real code (nodes.py), and an independent model (meaning.py) works out who
+can reach what after every request, so the promises also hold in mid-command.
 """
 
 from __future__ import annotations
@@ -22,11 +22,25 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.model import expiry, meaning
-from tests.unit.owner.model.edits import GUEST_NAMES, GUEST_NET, INSTANCE, Edit, MoveGuests, edits, merge, new_expiries
+from tests.unit.owner.model.edits import (
+    GUEST_NAMES,
+    GUEST_NET,
+    INSTANCE,
+    DeleteGuest,
+    Edit,
+    MoveGuests,
+    StopServing,
+    ToggleKey,
+    edits,
+    merge,
+    new_expiries,
+)
 from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SPARE_HUB, Right, Tables
 from tests.unit.owner.model.nodes import LIES, Trouble
 from tests.unit.owner.model.team import CONTAINER, HOSTS, OWN_DEVICE, OWNERS, Setup, Team, World, list_logins
+from wesher.common.admission.encoding import parse_public_key
 from wesher.common.mesh_file.parser import parse_mesh_file
+from wesher.common.rpc.protocol import CutOffGuests, EraseGuestKey, Refusal, RetireGuests, decode, encode
 
 SETUPS: Final = (
     Setup("public"),
@@ -283,6 +297,7 @@ class Promises(RuleBasedStateMachine):
             if done.status == 0:
                 self._check_is_in_force(person, file)
                 self._check_has_copy(person, file)
+                assert not _list_wrong_units(file), "a node was not seen"
         self._end(mishap)
 
     @rule(person=owners, mishap=mishaps, interruption=interruptions)
@@ -375,6 +390,20 @@ class Promises(RuleBasedStateMachine):
             for key in keys:
                 self.world.witnesses[key].update(team.list_changeable(person, file), [person])
         self._end(mishap)
+
+    @rule(person=owners, host=st.sampled_from(HOSTS), changes=some_edits, word=st.sampled_from(["bob-phone", ""]))
+    def work_with_wrong_unit(self, person: str, host: str, changes: Sequence[Edit], word: str) -> None:
+        """For one command, the person's file names a mesh that the host doesn't have. It revokes the `word`, or else
+        applies the `changes`."""
+        if host not in list_logins(self.team.read(person)):
+            return
+        wrong_unit = ToggleKey(host, "unit", "wesher@main")
+        self._edit(person, [wrong_unit])
+        if word:
+            self.revoke_guest(person, "revoke", word, None, None)
+        else:
+            self.apply(person, changes, None, None, cuts_off=False)
+        self._edit(person, [wrong_unit])
 
     @precondition(lambda self: not self.world.stolen)
     @rule(person=owners, name=st.sampled_from(["web1", HUB, GATEWAY]), agrees=st.booleans(), mishap=mishaps)
@@ -540,7 +569,7 @@ class Promises(RuleBasedStateMachine):
         world = self.world
         if world.stolen or any(node.trouble for node in world.nodes.values()):
             return False
-        if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file):
+        if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file) or _list_wrong_units(file):
             return False
         if not self._can_provide_key(person, file):
             return False
@@ -597,6 +626,10 @@ def _is_valid(file: Tables, *, check_assertions: bool = True) -> bool:
     return True
 
 
+def _list_wrong_units(file: Tables) -> list[str]:
+    return [name for name in list_logins(file) if "unit" in file[name]]
+
+
 def _suits_gateway(file: Tables) -> bool:
     """The gateway refuses a rule for a subnet that it doesn't advertise."""
     gateway = meaning.select_settings(file, GATEWAY)
@@ -628,3 +661,35 @@ def test_the_promises_hold_in_random_histories(
 ) -> None:
     team = Team(desk, tmp_path, monkeypatch)
     run_state_machine_as_test(lambda: Promises(team), settings=settings(max_examples=count, stateful_step_count=10))
+
+
+@pytest.fixture
+def history(desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Promises:
+    """A history whose steps the test chooses, for the combinations that are too rare to leave to chance."""
+    promises = Promises(Team(desk, tmp_path, monkeypatch))
+    promises.start(SETUPS[0])
+    return promises
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("word", ["", "bob-phone"])
+def test_the_promises_hold_with_a_wrong_unit(history: Promises, host: str, word: str) -> None:
+    history.work_with_wrong_unit("anna", host, [DeleteGuest("bob-phone")], word)
+
+
+def test_the_promises_hold_if_a_hub_with_a_wrong_unit_is_to_stop_serving(history: Promises) -> None:
+    no_rules = ToggleKey(HUB, "allow", "")
+    history.work_with_wrong_unit("anna", HUB, [StopServing(), no_rules], "")
+
+
+@pytest.mark.parametrize("kind", [CutOffGuests, RetireGuests, EraseGuestKey])
+def test_a_node_refuses_work_that_belongs_to_another_unit(history: Promises, kind: type) -> None:
+    """wesher-owner doesn't send these, but an earlier version does."""
+    hub = history.team.hub
+    if kind is EraseGuestKey:
+        request = kind(public_key=parse_public_key(hub.link_key))
+    else:
+        request = kind(keys=(parse_public_key(history.team.list_served()[0].key),))
+
+    done = hub.run(["wesher", "rpc", "--unit", "wesher@main"], encode(request))
+    assert "wesher.service" in decode(done.output, Refusal).text

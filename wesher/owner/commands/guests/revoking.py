@@ -31,7 +31,7 @@ from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import ServedGuest
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project
-from wesher.owner.remote.session import Session
+from wesher.owner.remote.session import Session, check_mesh
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 
 
@@ -271,6 +271,11 @@ class GuestRevocation:
         """
 
         def send(host: Host) -> Done:
+            facts = self.facts[host.name]
+            sees_guests = facts.guest_interface is not None or bool(facts.guests)
+            if not sees_guests:  # either the host has none, or they are another unit's
+                check_mesh(host, facts, self.inventory)
+
             keys = set(shared.keys)
             keys.update(guest.public_key for guest in self._list_guests_of(host.name) if guest.public_key)
             with terminal.track(host.name, "revoking guests"):
