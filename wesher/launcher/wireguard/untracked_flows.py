@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from privhelper.netlink import Change
+from wesher.common.host import nftables as nft
+from wesher.common.host.nftables import Comparison, State, TableFlag
 from wesher.common.host.socket_table import FIRST_EPHEMERAL_PORT, list_sockets
-from wesher.launcher import nftables as nft
-from wesher.launcher.nftables import Comparison, State, TableFlag
 
 _TCP_SET: Final = "tcp_servers"
 _UDP_SET: Final = "udp_servers"
