@@ -106,6 +106,8 @@ class Fault(Enum):
     NOT_ACCEPTED = ("not joined: this node and {names} do not accept each other",
         "run `sudo wesher status --check` on both to see why")
     OTHER_KEY = "not joined: another host has a different cluster key ({names})", _TAKE_KEY
+    OTHER_NET = ("this node has another overlay net than {name}, through which it joins, so they get no tunnel",
+        "to take over its net, [--overlay-net {address}]")
     NO_ANSWER = "not joined: no response yet from {names}", "to see why, run `sudo wesher why` with that name"
     JOINS_ITSELF = ("not joined: --join points to this node itself because this host has the address of {names}",
         "use an address that belongs only to another node, or start the other nodes")
@@ -547,6 +549,7 @@ class Fault(Enum):
     SWARM_PORT_TAKEN = ("Docker Swarm needs port {port} for its overlay networks, but wesher is using it",
         "choose another PORT and open it for TCP and UDP; on every node, log in from outside the mesh and "
         "[--cluster-port PORT]; then restart Docker (docs/reference/neighbours.md)")
+    BAD_SETTINGS_FILE = ("no change in the settings file takes effect, because of {mistake}", "then [restart]")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
         "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
     FEW_ANSWERS = ("this node is receiving too few replies (health score {number})",
