@@ -23,7 +23,7 @@ The first tier says what a hostile agent can ask for. If you are reviewing the h
 
 The second tier carries that out. It sees only values that have passed the rules, and the keys of peers to remove:
 
-    routes, wireguard, access, hosts, record, netlink
+    routes, subnet_rules, wireguard, access, hosts, record, netlink
 
 The third doesn't interpret requests, except that `server` looks at their version and operation, and `host_networks`
 looks up the route to an endpoint:
@@ -32,6 +32,7 @@ looks up the route to an endpoint:
     server, schedule, lifetime           the main loop, when it checks the host, and when it exits
     repairs                              undoing other programs' changes
     host_networks, rtnetlink             the host's own networks, which peers must stay out of
+    resolvers                            its DNS servers
     service_manager, log                 reporting
 
 All three tiers hold CAP_NET_ADMIN, so a bug in the other two can break a promise as well. Nothing here imports

@@ -88,6 +88,7 @@ def _build_server(config: Configuration) -> Server:
         agent_uid=config.agent_uid,
         hosts_watch=fds.get("hosts watch"),
         removals=fds.get("removals"),
+        resolv_conf_watch=fds.get("resolv.conf watch"),
     )
 
 
@@ -113,13 +114,20 @@ def _build_mesh(config: Configuration) -> Mesh:
         netfilter = Netlink(socket.socket(fileno=fds["netfilter"]))
         access = AccessSets(netfilter, config.access_table, config.access_sets)
 
+    # Without root, one user may run both of us, and their other programs must not share the agent's exemptions.
+    agent_uid = None if config.agent_uid == os.getuid() else config.agent_uid
+
     return Mesh(
         pinned=pinned,
         public_key=config.public_key,
         greeting=config.greeting,
         clock=time.monotonic,
-        host=Host(routing, socket.socket(fileno=fds["changes"]), pinned, config.link, config.resolvers),
-        routes=Routes(routing, pinned, config.link, config.link_address, keeps_link=config.keeps_link),
+        host=Host(
+            routing, socket.socket(fileno=fds["changes"]), pinned, config.link, config.resolvers, fds.get("resolv.conf")
+        ),
+        routes=Routes(
+            routing, pinned, config.link, config.link_address, keeps_link=config.keeps_link, agent_uid=agent_uid
+        ),
         device=_build_device(config),
         access=access,
         names=Names(pinned, hosts, Record(fds.get("names"), NAMES_LINE_BYTES, config.log.warning)),

@@ -38,6 +38,8 @@ class Configuration:
     hosts              the hosts file, if it is managed
     hosts watch        inotify for that file, and
     removals           the count of the times that its names were removed, if they could be opened
+    resolv.conf        that file, and
+    resolv.conf watch  inotify for it, if there are accepted subnets and they could be opened
     revoked            the file of revoked keys, in a mesh with an owner
     blocked, names     the records of the blocked addresses and of their names, if they could be opened
     """

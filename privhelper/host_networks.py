@@ -9,18 +9,35 @@ import socket
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper import rtnetlink as rt
 from privhelper.addressing import Address, Network, fnv1a_128
-from privhelper.netlink import FAMILY, MAX_DATAGRAM, Netlink, NetlinkMessage, attributes, messages, unpack_int
-from privhelper.options import Pinned
+from privhelper.netlink import (
+    FAMILY,
+    MAX_DATAGRAM,
+    Netlink,
+    NetlinkMessage,
+    attribute,
+    attributes,
+    messages,
+    unpack_int,
+)
+from privhelper.options import Pinned, intersect
+from privhelper.resolvers import read_resolvers
 from privhelper.rules import PeerVerdict, Surroundings
 
 # How instances of wesher recognise what they have made (routes.py).
 ALIAS: Final = "wesher"  # the alias of all our links
 DIRECT_METRIC: Final = 4240  # our routes to subnets have this metric or a higher one
 _INSTANCE_PREFIX: Final = 0x7765_0000  # "we" in the upper half of an instance number
+
+# The routing tables of subnet_rules.py, which all instances share.
+SUBNET_TABLE: Final = 5788
+DIRECT_TABLE: Final = 5789
+
+_GUESTS_LINK: Final = "wesher-guests"
+_VIRTUAL_PORTS: Final = ("veth", "tun", "dummy")  # the kinds of link that lead to containers and virtual machines
 
 LAN_PART: Final = 8
 """Networks that came from DHCP or a router keep new peers out only as long as they fill at most 1/8 of the overlay net.
@@ -54,7 +71,7 @@ def unpack_instance(route: Mapping[int, bytes]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class HostRoute:
-    """A route in the main or the local table."""
+    """A route in the main table, the local table or one of ours."""
 
     destination: Network
     kind: int
@@ -63,6 +80,8 @@ class HostRoute:
     gateways: tuple[Address, ...]
     instance: int  # for a blocking or direct route (routes.py), the instance that made it; otherwise 0
     metric: int = 0
+    table: int = rt.MAIN_TABLE
+    source: Address | None = None  # the one that it gives new connections, if it names one
 
     @property
     def is_host_route(self) -> bool:
@@ -83,33 +102,42 @@ def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> Host
     """Return this host's networks that may concern `overlay`, and all routes of `own_link`. Raises OSError."""
     addresses = rt.read_addresses(routing)
     relevant = rt.read_routes(routing, lambda body: relevant_route(body, overlay, own_link))
+
+    # An infinite lease looks like a permanent address, but the DHCP client names it as the source of its routes.
+    leases = {route.source for route in relevant if route.protocol == rt.PROTOCOL_DHCP}
+    addresses = [replace(address, is_permanent=False) if address.local in leases else address for address in addresses]
     return HostNetworks(tuple(rt.read_links(routing)), tuple(addresses), tuple(relevant))
 
 
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
     """Decode a route, or return None if it is irrelevant.
 
-    A route is relevant if it is in the main or the local table, and at least one of these is true:
+    All routes in our own tables are relevant, and one in the main or the local table if any of these is true:
 
         - it uses our link, whose ifindex is `own_link` (0 if there is no link yet)
         - it has the metric of our direct routes (routes.py)
         - it delivers to this host
+        - it comes from a DHCP client
         - its destination or one of its gateways lies inside `overlay`
     """
     family, prefix_length, _, _, _, protocol, _, kind, _ = rt.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
         return None
     route = attributes(body, rt.ROUTE.size)
-    if unpack_int(route[rt.RTA_TABLE]) not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
+    table = unpack_int(route[rt.RTA_TABLE])
+    is_in_own_table = table in (SUBNET_TABLE, DIRECT_TABLE)
+    if not is_in_own_table and table not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
         return None
 
     destination = rt.packed_destination(family, route)
     links, gateways = rt.next_hops(route)
     metric = unpack_int(route.get(rt.RTA_PRIORITY, b""))
     is_relevant = (
-        own_link in links
+        is_in_own_table
+        or own_link in links
         or metric == DIRECT_METRIC
         or kind in rt.OF_THIS_HOST
+        or protocol == rt.PROTOCOL_DHCP
         or _is_inside(destination, prefix_length, overlay)
         or any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways)  # each as a /32 or /128
     )
@@ -124,6 +152,8 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
         gateways=tuple(map(ip_address, gateways)),
         instance=unpack_instance(route),
         metric=metric,
+        table=table,
+        source=ip_address(route[rt.RTA_PREFSRC]) if rt.RTA_PREFSRC in route else None,
     )
 
 
@@ -291,6 +321,29 @@ def _select_within(networks: Iterable[Network], overlay: Network) -> set[Network
 # --- what the kernel has of ours -------------------------------------------------------------------------------------
 
 
+class Attachment(NamedTuple):
+    """This host's `address` on `link`, in a network that overlaps the accepted `subnet`."""
+
+    subnet: Network
+    link: int
+    address: Address
+    is_wider: bool  # the network contains more than the subnet
+
+
+class LocalNetworks(NamedTuple):
+    """What the rules for the accepted subnets depend on (subnet_rules.py)."""
+
+    attachments: tuple[Attachment, ...] = ()
+    internal: tuple[Network, ...] = ()  # the networks of this host's own containers, virtual machines and guests
+    resolvers: Collection[Address] | None = None  # None if they are unknown
+
+
+class DirectRoute(NamedTuple):
+    to: Network
+    link: int
+    table: int
+
+
 @dataclass(slots=True)
 class OwnRoutes:
     """The addresses and routes that the kernel has of this instance (routes.py), for comparison with what it should."""
@@ -299,20 +352,20 @@ class OwnRoutes:
     routed: set[Address] = field(default_factory=set)  # with our tunnel route
     blocked: set[Address] = field(default_factory=set)  # with our blocking route
     shadowed: set[Address] = field(default_factory=set)  # where another program's route comes first
-    direct: set[tuple[Network, int]] = field(default_factory=set)  # the subnet and the link of each direct route
-    attachments: dict[tuple[Network, int], Address] = field(default_factory=dict)
-    """The direct routes that there should be, each with this host's address on that link: one for every accepted subnet
-    that is part of a wider network to which the host is attached."""
+    direct: set[DirectRoute] = field(default_factory=set)
+    local: LocalNetworks = field(default_factory=LocalNetworks)
 
 
-def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRoutes:
-    """Pick this instance's addresses and routes out of `host`, and work out which direct routes it should have."""
+def find_own_routes(
+    host: HostNetworks, pinned: Pinned, own_link: int, resolvers: Collection[Address] | None = None
+) -> OwnRoutes:
+    """Pick this instance's addresses and routes out of `host`, along with the networks that overlap its subnets."""
     instance = instance_number(pinned.interface)
     wesher_links = {own_link} | {link.index for link in host.links if link.alias == ALIAS}
     own_routes = OwnRoutes(
         addresses={address.local for address in host.addresses if address.index == own_link},
         direct=_find_direct_routes(host, instance),
-        attachments=_find_attachments(host, pinned, wesher_links),
+        local=find_local_networks(host, pinned.accepted_subnets, wesher_links)._replace(resolvers=resolvers),
     )
 
     seen_addresses = set()
@@ -348,27 +401,50 @@ def _may_route_a_peer(route: HostRoute) -> bool:
     return route.is_host_route and route.metric < DIRECT_METRIC and route.kind not in rt.OF_THIS_HOST
 
 
-def _find_direct_routes(host: HostNetworks, instance: int) -> set[tuple[Network, int]]:
-    """Return the subnet and the link of each direct route that `instance` has made."""
-    direct_routes: set[tuple[Network, int]] = set()
+def _find_direct_routes(host: HostNetworks, instance: int) -> set[DirectRoute]:
+    """Return the direct routes that `instance` has made."""
+    direct_routes: set[DirectRoute] = set()
     for route in host.routes:
         if route.instance == instance and route.metric == DIRECT_METRIC:
-            direct_routes.update((route.destination, link) for link in route.links)
+            direct_routes.update(DirectRoute(route.destination, link, route.table) for link in route.links)
     return direct_routes
 
 
-def _find_attachments(host: HostNetworks, pinned: Pinned, wesher_links: set[int]) -> dict[tuple[Network, int], Address]:
-    """Find the accepted subnets that lie inside a wider network to which this host is attached.
-
-    The result maps (subnet, link) to the host's address in that network. Links that are down or wesher's don't count.
-    """
+def find_local_networks(host: HostNetworks, subnets: Collection[Network], wesher_links: set[int]) -> LocalNetworks:
+    """Find the networks of this host that overlap one of `subnets`. Links that are down or wesher's don't count."""
     other_links = {link.index for link in host.links if link.is_up} - wesher_links
-    attachments = {}
-    for subnet in pinned.accepted_subnets:
-        for address in host.addresses:
-            if address.index in other_links and address.prefix < subnet.prefixlen and subnet.overlaps(address.network):
-                attachments[subnet, address.index] = address.local
-    return attachments
+    bridges = {link.index for link in host.links if link.kind == "bridge" or link.name == _GUESTS_LINK}
+    internal_links = bridges - {link.master for link in host.links if link.kind not in _VIRTUAL_PORTS}
+
+    attachments = []
+    internal = []
+    for address in host.addresses:
+        if address.index not in other_links:
+            continue
+        for subnet in subnets:
+            if not subnet.overlaps(address.network):
+                continue
+            # Only a smaller network is taken for the host's own. Any other would hide the whole subnet.
+            if address.index in internal_links and address.is_permanent and address.prefix > subnet.prefixlen:
+                internal.append(address.network)
+            else:
+                is_wider = address.prefix < subnet.prefixlen
+                attachments.append(Attachment(subnet, address.index, address.local, is_wider=is_wider))
+    return LocalNetworks(tuple(attachments), tuple(internal))
+
+
+def list_direct_routes(pinned: Pinned, local: LocalNetworks) -> dict[DirectRoute, Address]:
+    """Return the direct routes (routes.py) that there should be, each with this host's address on its link."""
+    direct_routes = {}
+    for subnet, link, address, is_wider in local.attachments:
+        if not is_wider:
+            continue
+        inside_parts = intersect([subnet], pinned.inside_parts)
+        for part in inside_parts:
+            direct_routes[DirectRoute(part, link, rt.MAIN_TABLE)] = address
+        if subnet not in inside_parts:
+            direct_routes[DirectRoute(subnet, link, DIRECT_TABLE)] = address
+    return direct_routes
 
 
 # --- following changes -----------------------------------------------------------------------------------------------
@@ -383,7 +459,8 @@ class Host:
     notifications: socket.socket
     pinned: Pinned
     link: int
-    resolvers: Collection[Address] = ()
+    resolvers: Collection[Address] = ()  # at our start
+    resolv_conf: int | None = None  # its file descriptor, only with accepted subnets
     _change_count: int = 0
     _read_at: int | None = None  # the count when `_surroundings` was read
     _surroundings: Surroundings = field(default_factory=Surroundings)
@@ -398,17 +475,26 @@ class Host:
         return self._surroundings
 
     def read_own_routes(self) -> OwnRoutes:
-        return find_own_routes(self._read(), self.pinned, self.link)
+        resolvers = read_resolvers(self.resolv_conf, self.resolvers)
+        return find_own_routes(self._read(), self.pinned, self.link, resolvers)
 
     def judge_route(self, endpoint: Address) -> PeerVerdict:
-        """Return ACCEPTED unless the kernel would deliver a packet for `endpoint` to this host, or into our tunnels."""
-        route = self.routing.ask(rt.GET_ROUTE, rt.encode_route(endpoint, flags=rt.RTM_F_FIB_MATCH))
+        """Return ACCEPTED unless the kernel would deliver WireGuard's packets for `endpoint` to this host, or into our
+        tunnels."""
+        request = rt.encode_route(endpoint, flags=rt.RTM_F_FIB_MATCH)
+        request += attribute(rt.RTA_IP_PROTO, bytes([socket.IPPROTO_UDP]))
+        request += attribute(rt.RTA_SPORT, self.pinned.wireguard_port.to_bytes(2, "big"))
+        route = self.routing.ask(rt.GET_ROUTE, request)
         if route is None:  # the network may yet come up
             return PeerVerdict.ACCEPTED
         if rt.route_type(route) in rt.OF_THIS_HOST:
             return PeerVerdict.ENDPOINT_LOCAL
         links, _ = rt.next_hops(attributes(route, rt.ROUTE.size))
         return PeerVerdict.ENDPOINT_TUNNELLED if self.link in links else PeerVerdict.ACCEPTED
+
+    def note_change(self) -> None:
+        """Count a change that the kernel's notifications don't show."""
+        self._change_count += 1
 
     def count_changes(self) -> int:
         """Read the waiting notifications, and return the running total of relevant changes to the host's networks.

@@ -1,6 +1,6 @@
 """The options that the administrator *pinned* before the agent started. No request can change any of them."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
@@ -53,6 +53,8 @@ class Pinned:
     unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
     accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways
     allow: tuple[AccessRule, ...] = ()  # without any, nothing that comes from a tunnel is filtered
+    inside: tuple[Network, ...] = ()  # the subnets that this host is inside, according to --inside
+    own_subnets: tuple[Network, ...] = ()  # the parts of accepted subnets that it is a gateway for
 
     @property
     def own_range(self) -> Network:
@@ -63,6 +65,21 @@ class Pinned:
     def accepted_subnets(self) -> list[Network]:
         """The subnets of --accept-routes, without the names of their gateways."""
         return [subnet.network for subnet in self.accept_routes]
+
+    @property
+    def inside_parts(self) -> list[Network]:
+        """The accepted subnets, and the parts of them, that this host may reach without a tunnel."""
+        return intersect(self.accepted_subnets, (*self.inside, *self.own_subnets))
+
+
+def intersect(networks: Sequence[Network], others: Iterable[Network]) -> list[Network]:
+    """Return the networks that lie both in one of `networks` and in one of `others`."""
+    common = []
+    for other in others:
+        for network in networks:
+            if network.overlaps(other):
+                common.append(network if network.prefixlen > other.prefixlen else other)
+    return common
 
 
 def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
@@ -80,6 +97,8 @@ def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
         AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
     )
     fields["allow"] = tuple(read_access_rule(*rule) for rule in values["allow"])
+    for name in ("inside", "own_subnets"):  # the agent isn't told these
+        fields[name] = tuple(map(ip_network, values.get(name, ())))
     return fields
 
 

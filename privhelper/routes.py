@@ -1,4 +1,4 @@
-"""Every change that the helper makes through rtnetlink: the link, its address, our routes and our routing rule.
+"""Every change that the helper makes through rtnetlink: the link, its address, our routes and our routing rules.
 
 This is what makes the mesh fail closed. Every address with a tunnel has two routes: the *tunnel route* to the link, and
 behind it an `unreachable` *blocking route*. If the tunnel goes away, packets for the address are dropped instead of
@@ -16,13 +16,14 @@ A relayed packet travels through two tunnels, and at full size would be fragment
 relayed peer has a smaller MTU, which open connections follow at once, and a matching MSS, which tells the other end.
 
 An accepted subnet has the same two routes, which never change, because a failover only touches WireGuard's allowed IPs.
-Their metrics are high, so a local network with the same prefix wins. A wider local network would lose to the longer
-prefix, so while the host is attached to one, we add a *direct route* that sends the subnet's traffic there. The other
-two take over again as soon as the kernel removes it along with its link or address.
+They are in two tables. In the main one, their metrics are high, so a local network with the same prefix wins, and the
+rules of subnet_rules.py decide which packets may go there. A wider local network would lose to the longer prefix, so
+while the host is attached to one, we add a *direct route* to it: in the main table if the host is inside the subnet,
+and otherwise in a table that only the exempt packets take.
 
 Another VPN may keep its routes in a table of its own, which the kernel consults before the main table. Our *routing
 rule* comes earlier still: for overlay addresses, the main table's host routes decide first, and the other VPN keeps the
-rest. The rule stays as long as the blocking routes do, and its `suppress_ifgroup` marks which instance made it.
+rest. Our rules stay as long as the blocking routes do, and their `suppress_ifgroup` marks which instance made them.
 """
 
 import errno
@@ -31,8 +32,18 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink as rt
+from privhelper import subnet_rules
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, DIRECT_METRIC, OwnRoutes, instance_number
+from privhelper.host_networks import (
+    ALIAS,
+    DIRECT_METRIC,
+    SUBNET_TABLE,
+    DirectRoute,
+    LocalNetworks,
+    OwnRoutes,
+    instance_number,
+    list_direct_routes,
+)
 from privhelper.lifetime import TunnelsLost
 from privhelper.netlink import APPEND, CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, nested, u32, unpack_int
 from privhelper.options import Pinned
@@ -55,10 +66,14 @@ _WIREGUARD_BYTES: Final = 40  # the UDP header, and WireGuard's own header and t
 _PADDING_BYTES: Final = 16  # WireGuard pads a packet to a multiple of this
 _MIN_MTU_BYTES: Final = {4: 68, 6: 1280}
 
-_FRA_SUPPRESS_IFGROUP: Final = 13
-_FRA_SUPPRESS_PREFIXLEN: Final = 14
-_FRA_PROTOCOL: Final = 21
-_FR_ACT_TO_TBL: Final = 1
+_RULE_ATTRIBUTES: Final = (
+    *(rt.RTA_PRIORITY, rt.RTA_TABLE, rt.RTA_DST, rt.RTA_SRC, rt.FRA_IIFNAME, rt.FRA_UID_RANGE),
+    *(rt.FRA_IP_PROTO, rt.FRA_SPORT_RANGE, rt.FRA_DPORT_RANGE),
+)
+"""What tells our rules apart. The kernel describes a rule with further attributes than it was given."""
+
+_IN_SUBNET_TABLE: Final = attribute(rt.RTA_TABLE, u32(SUBNET_TABLE))
+_SCOPE_GLOBAL: Final = 0
 _SCOPE_LINK: Final = 253
 _IFA_F_NODAD: Final = 0x2  # no duplicate address detection, since nobody on this link could answer
 
@@ -78,14 +93,22 @@ class _Sizes(NamedTuple):
 _LINK_SIZES: Final = _Sizes()  # of a route that just uses the link's MTU and MSS
 
 
+class _Rules(NamedTuple):
+    """What the host's routing rules mean for us."""
+
+    own: list[bytes]  # in the kernel's order
+    priority: int  # the number that our overlay net's rule should have
+    other_nets: list[Network]  # the overlay nets of the other instances of wesher
+
+
 class Routes:
-    """Changes our link, its routes and our routing rule. Methods raise OSError.
+    """Changes our link, its routes and our routing rules. Methods raise OSError.
 
     `link` is an ifindex, so another link that takes the same name is never touched. It may be 0 for work on the
-    blocking routes and the rule, which need no link.
+    blocking routes and the rules, which need no link.
 
     `address` is the one that the link has already. With `keeps_link`, the administrator created the link, so it is
-    never deleted.
+    never deleted. The packets of `agent_uid` are exempt from the accepted subnets' tunnels (subnet_rules.py).
     """
 
     def __init__(
@@ -96,17 +119,24 @@ class Routes:
         address: Address | None = None,
         *,
         keeps_link: bool = False,
+        agent_uid: int | None = None,
     ) -> None:
         self._routing = routing
         self._pinned = pinned
         self._link = link
         self.assigned = address  # the link's address; at first, the one that the previous helper has left
         self._keeps_link = keeps_link
+        self._agent_uid = agent_uid
+        self._local = LocalNetworks()  # as of the last `repair`
 
-        # Several instances of wesher may run on one host, so each marks its rule and its blocking and direct routes
+        # Several instances of wesher may run on one host, so each marks its rules and its blocking and direct routes
         # with a number. Routes have no field for such a mark, so we borrow their TCP setting `ssthresh`.
         self._instance = u32(instance_number(pinned.interface))
         self._instance_metrics = nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
+        self._rule_marks = (
+            attribute(rt.FRA_SUPPRESS_IFGROUP, self._instance)  # no link is in this group
+            + attribute(rt.FRA_PROTOCOL, bytes([rt.PROTOCOL_KERNEL]))  # for systemd-networkd, as with the routes
+        )
 
     def assign(self, address: Address) -> None:
         """Give the link `address` as a /32 or /128, and remove the one that it had before."""
@@ -116,14 +146,17 @@ class Routes:
         former, self.assigned = self.assigned, address
         if former is not None:  # last, because the kernel removes all routes of a link that loses its only IPv4 address
             self._delete(rt.DELETE_ADDRESS, self._encode_address(former))
+        self._confine_subnets()
 
     def block(self, to: Address | Network, *, is_tunnelled: bool = False) -> None:
         """Add a blocking route for `to`, in front of other programs' routes. If `to` already `is_tunnelled`, the route
         is appended instead, so that it stays behind our tunnel route."""
-        self._add(self._encode_block(to), APPEND if is_tunnelled else 0)
+        for route in _copy_for_tables(to, self._encode_block(to)):
+            self._add(route, APPEND if is_tunnelled else 0)
 
     def unblock(self, to: Address | Network) -> None:
-        self._delete(rt.DELETE_ROUTE, self._encode_block(to))
+        for route in _copy_for_tables(to, self._encode_block(to)):
+            self._delete(rt.DELETE_ROUTE, route)
 
     def add_tunnel(self, to: Address | Network) -> None:
         self._add(self._encode_tunnel(to))
@@ -150,11 +183,14 @@ class Routes:
 
     def remove_tunnel(self, to: Address | Network) -> None:
         for _ in range(2):  # there are two routes if `route_peer` was interrupted
-            self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
+            for route in _copy_for_tables(to, self._encode_tunnel(to)):
+                self._delete(rt.DELETE_ROUTE, route)
 
     def delete_link(self, blocked: Iterable[Address]) -> None:
         """Delete the link if it still exists. If the administrator created it, only remove what we have put on it: the
         tunnel routes (to `blocked` addresses and to accepted subnets), the address and the alias."""
+        with suppress(OSError):  # the rules that are there keep the subnets blocked
+            self.place_subnet_rules(is_followed=False)
         if not self._keeps_link:
             self._delete(rt.DELETE_LINK, self._encode_link())
             return
@@ -198,35 +234,73 @@ class Routes:
         return faults
 
     def place_rule(self) -> bool:
-        """Give our routing rule the priority that `_choose_rule_priority` picks, and delete it at any other priority.
+        """Give the overlay net's rule the priority that `_choose_rule_priority` picks, and delete it at any other.
         Return whether the rule had to be added or moved.
 
         Whenever another program adds a rule without a priority, the kernel puts it in front of ours. So ours may have
         to move more than once.
         """
-        own_rules = {}  # by priority
+        rules = self._read_rules()
+        present = [rule for rule in rules.own if rt.destination(rule) == self._pinned.overlay_net]
+        return self._replace_rules(present, [self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(rules.priority))])
+
+    def place_subnet_rules(self, *, is_followed: bool) -> None:
+        """Do the same for the rules of the accepted subnets. `subnet_rules.list_rules` explains `is_followed`.
+
+        They come right before the overlay net's rule, which would obey a DHCP server's host route into a subnet.
+        """
+        if not self._pinned.accept_routes:
+            return
+        rules = self._read_rules()
+        present = [rule for rule in rules.own if rt.destination(rule) != self._pinned.overlay_net]
+
+        # Another mesh on this host keeps its part of a subnet, as the host's containers do.
+        smaller_nets = []
+        for subnet in self._pinned.accepted_subnets:
+            smaller_nets += [
+                net for net in rules.other_nets if subnet.overlaps(net) and net.prefixlen > subnet.prefixlen
+            ]
+        local = self._local._replace(internal=(*self._local.internal, *smaller_nets))
+
+        listed = subnet_rules.list_rules(self._pinned, local, self.assigned, self._agent_uid, is_followed=is_followed)
+        wanted = []
+        for rule in sorted(dict.fromkeys(listed), key=lambda rule: rule.step):
+            priority = rules.priority - subnet_rules.PRIORITY_COUNT + rule.step
+            wanted.append(rule.encode() + self._rule_marks + attribute(rt.RTA_PRIORITY, u32(priority)))
+        self._replace_rules(present, wanted)
+
+    def _read_rules(self) -> _Rules:
+        own_rules = []
         foreign_priorities = []
+        other_nets = []
         for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), parse=bytes):  # all rules, left unparsed
             rule = attributes(body, rt.ROUTE.size)
             priority = unpack_int(rule.get(rt.RTA_PRIORITY, b""))
-            is_kernels_rule = priority == 0
-            is_wesher_rule = _FRA_SUPPRESS_IFGROUP in rule  # every instance of wesher marks its rule with this
-            is_foreign_rule = not (is_kernels_rule or is_wesher_rule)
+            is_kernels_or_weshers = unpack_int(rule.get(rt.FRA_PROTOCOL, b"")) == rt.PROTOCOL_KERNEL
             if is_own_rule(body, self._pinned.interface):
-                own_rules[priority] = body
-            elif is_foreign_rule:
+                own_rules.append(body)
+            elif not is_kernels_or_weshers:
                 foreign_priorities.append(priority)
+            elif _is_overlay_rule(body):
+                other_nets.append(rt.destination(body))
+        return _Rules(own_rules, _choose_rule_priority(filter(None, foreign_priorities)), other_nets)
 
-        wanted_priority = _choose_rule_priority(foreign_priorities)
-        is_missing = wanted_priority not in own_rules
-        if is_missing:
-            new_rule = self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(wanted_priority))
-            self._routing.change(rt.NEW_RULE, new_rule, CREATE)
+    def _replace_rules(self, present: list[bytes], wanted: list[bytes]) -> bool:
+        """Turn the `present` rules into the `wanted` ones, and return whether any was missing.
 
-        for priority, body in own_rules.items():
-            if priority != wanted_priority:
-                self._delete(rt.DELETE_RULE, body)
-        return is_missing
+        Both are in the kernel's order. We add from the front and delete from the back, so that no rule is ever in force
+        without the exceptions that precede it.
+        """
+        present_keys = set(map(_identify_rule, present))
+        missing = [rule for rule in wanted if _identify_rule(rule) not in present_keys]
+        for rule in missing:
+            self._routing.change(rt.NEW_RULE, rule, CREATE)
+
+        wanted_keys = set(map(_identify_rule, wanted))
+        for rule in reversed(present):
+            if _identify_rule(rule) not in wanted_keys:
+                self._delete(rt.DELETE_RULE, rule)
+        return bool(missing)
 
     def repair(
         self, present: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]
@@ -234,8 +308,8 @@ class Routes:
         """Restore our address and our routes, and return a label for each kind of fault: "address" or "routes".
 
         `present` is what the kernel has now. Each `blocked` address needs a blocking route, and a tunnel route too if
-        it is also `tunnelled`. The direct routes to accepted subnets are updated as well, but they just follow the
-        host's networks, so a change to them is no fault.
+        it is also `tunnelled`. The accepted subnets' direct routes and rules are updated as well, but they just
+        follow the host's networks, so a change to them is no fault.
         """
         faults = set()
         if self.assigned is not None and self.assigned not in present.addresses:
@@ -247,7 +321,7 @@ class Routes:
             if was_wrong:
                 faults.add("routes")
 
-        self._repair_direct_routes(present)
+        self._follow_local_networks(present)
         return sorted(faults)
 
     def _repair_routes_to(self, present: OwnRoutes, address: Address, *, needs_tunnel: bool) -> bool:
@@ -271,19 +345,33 @@ class Routes:
             self.add_tunnel(address)
         return lacks_block or lacks_tunnel
 
-    def _repair_direct_routes(self, present: OwnRoutes) -> None:
-        """Make the direct routes match the wider networks that the host is attached to now."""
-        for subnet, link in present.direct - present.attachments.keys():
-            self._delete(rt.DELETE_ROUTE, self._encode_direct(subnet, link))
-
-        for (subnet, link), source in present.attachments.items():
-            if (subnet, link) in present.direct:
+    def _follow_local_networks(self, present: OwnRoutes) -> None:
+        """Make the direct routes and the subnets' rules match the networks that the host is attached to now."""
+        self._local = present.local
+        wanted = list_direct_routes(self._pinned, present.local)
+        for direct, source in wanted.items():
+            if direct in present.direct:
                 continue
-            route = self._encode_direct(subnet, link)
+            route = self._encode_direct(direct)
             if source.version == 4:  # so that the kernel removes the route along with this address
                 route += attribute(rt.RTA_PREFSRC, source.packed)
             with suppress(OSError):  # the link or the address may be gone, and its next change brings another attempt
                 self._add(route)
+
+        self._confine_subnets()
+        for direct in present.direct - wanted.keys():
+            self._delete(rt.DELETE_ROUTE, self._encode_direct(direct))
+
+    def _confine_subnets(self) -> None:
+        """Add the subnets' tunnel routes to SUBNET_TABLE, and the rules that lead there."""
+        # While the link has no address, the kernel would give a new connection the source address of a local network,
+        # and its packets would pass for answers. So until then, the subnets stay blocked.
+        try:
+            if self.assigned is not None:
+                for subnet in self._pinned.accepted_subnets:
+                    self._add(self._encode_tunnel(subnet) + _IN_SUBNET_TABLE)
+        finally:
+            self.place_subnet_rules(is_followed=True)
 
     # --- messages
 
@@ -325,35 +413,43 @@ class Routes:
         return header + attribute(rt.IFA_LOCAL, address.packed) + attribute(rt.IFA_ADDRESS, address.packed)
 
     def _encode_tunnel(self, to: Address | Network) -> bytes:
-        metric = SUBNET_TUNNEL_METRIC if isinstance(to, Network) else TUNNEL_METRIC[to.version]
-        return _encode_link_route(to, rt.PROTOCOL_STATIC, self._link, metric)
+        if isinstance(to, Network):  # with the scope "global", the kernel doesn't look for a next hop on our link
+            return _encode_link_route(to, rt.PROTOCOL_STATIC, self._link, SUBNET_TUNNEL_METRIC, scope=_SCOPE_GLOBAL)
+        return _encode_link_route(to, rt.PROTOCOL_STATIC, self._link, TUNNEL_METRIC[to.version])
 
     def _encode_block(self, to: Address | Network) -> bytes:
         metric = SUBNET_BLOCKING_METRIC if isinstance(to, Network) else _BLOCKING_METRIC[to.version]
         route = rt.encode_route(to, protocol=rt.PROTOCOL_KERNEL, kind=rt.UNREACHABLE)
         return route + attribute(rt.RTA_PRIORITY, u32(metric)) + self._instance_metrics
 
-    def _encode_direct(self, subnet: Network, link: int) -> bytes:
-        return _encode_link_route(subnet, rt.PROTOCOL_KERNEL, link, DIRECT_METRIC) + self._instance_metrics
+    def _encode_direct(self, direct: DirectRoute) -> bytes:
+        route = _encode_link_route(direct.to, rt.PROTOCOL_KERNEL, direct.link, DIRECT_METRIC)
+        return route + attribute(rt.RTA_TABLE, u32(direct.table)) + self._instance_metrics
 
     def _encode_rule(self) -> bytes:
-        """Return our rule, still without a priority."""
+        """Return the overlay net's rule, still without a priority."""
         overlay = self._pinned.overlay_net
         return (
-            rt.encode_route(overlay, kind=_FR_ACT_TO_TBL)
-            + attribute(_FRA_SUPPRESS_PREFIXLEN, u32(overlay.max_prefixlen - 1))  # ignore all but host routes
-            + attribute(_FRA_SUPPRESS_IFGROUP, self._instance)  # no link is in this group
-            + attribute(_FRA_PROTOCOL, bytes([rt.PROTOCOL_KERNEL]))  # for systemd-networkd, as with the routes
+            rt.encode_route(overlay, kind=rt.TO_TABLE)
+            + attribute(rt.RTA_TABLE, u32(rt.MAIN_TABLE))
+            + attribute(rt.FRA_SUPPRESS_PREFIXLEN, u32(overlay.max_prefixlen - 1))  # ignore all but host routes
+            + self._rule_marks
         )
 
 
 def is_own_rule(body: bytes, interface: str) -> bool:
-    """Return whether `body` describes the routing rule of the instance with `interface`."""
-    return attributes(body, rt.ROUTE.size).get(_FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
+    """Return whether `body` describes a routing rule of the instance with `interface`."""
+    return attributes(body, rt.ROUTE.size).get(rt.FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
+
+
+def _is_overlay_rule(body: bytes) -> bool:
+    """Return whether one of wesher's rules is for an overlay net. Only those ignore all but host routes."""
+    suppressed_length = unpack_int(attributes(body, rt.ROUTE.size).get(rt.FRA_SUPPRESS_PREFIXLEN, b""))
+    return suppressed_length == rt.destination(body).max_prefixlen - 1
 
 
 def _choose_rule_priority(foreign_priorities: Iterable[int]) -> int:
-    """Return the priority number for our routing rule, given those of other programs' rules.
+    """Return the priority number for our overlay net's rule, given those of other programs' rules.
 
     The kernel consults lower numbers first, so we go from RULE_PRIORITY down to just below the other rules. But we stop
     at _MIN_RULE_NUMBER, even if another rule then comes first, because a later wg-quick needs the smaller numbers.
@@ -364,6 +460,18 @@ def _choose_rule_priority(foreign_priorities: Iterable[int]) -> int:
     return max(priority, _MIN_RULE_NUMBER)
 
 
+def _identify_rule(body: bytes) -> tuple[object, ...]:
+    """Return a value that is the same for one of our rules as we send it, and as the kernel describes it."""
+    _, destination_length, source_length, *_ = rt.ROUTE.unpack_from(body)
+    rule = attributes(body, rt.ROUTE.size)
+    return destination_length, source_length, *map(rule.get, _RULE_ATTRIBUTES)
+
+
+def _copy_for_tables(to: Address | Network, route: bytes) -> list[bytes]:
+    """Return `route`, which is for the main table, and also a copy for SUBNET_TABLE if `to` is a subnet."""
+    return [route, route + _IN_SUBNET_TABLE] if isinstance(to, Network) else [route]
+
+
 def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
     """Return the sizes at which an encrypted packet still fits into the tunnel to the relay."""
     header = _IP_HEADER_BYTES[version]
@@ -372,6 +480,6 @@ def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
     return _Sizes(mtu=max(largest_packet, _MIN_MTU_BYTES[version]), mss=largest_packet - header - _TCP_HEADER_BYTES)
 
 
-def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int) -> bytes:
-    route = rt.encode_route(to, protocol=protocol, scope=_SCOPE_LINK if to.version == 4 else 0, kind=rt.UNICAST)
+def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int, scope: int = _SCOPE_LINK) -> bytes:
+    route = rt.encode_route(to, protocol=protocol, scope=scope if to.version == 4 else _SCOPE_GLOBAL, kind=rt.UNICAST)
     return route + attribute(rt.RTA_OIF, u32(link)) + attribute(rt.RTA_PRIORITY, u32(metric))

@@ -18,6 +18,7 @@ NEW_RULE, DELETE_RULE, GET_RULE = 32, 33, 34
 LINK: Final = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, mask of flags to change
 IFLA_NAME: Final = 3
 IFLA_MTU: Final = 4
+IFLA_MASTER: Final = 10
 IFLA_LINKINFO: Final = 18
 IFLA_ALIAS: Final = 20
 IFLA_INFO_KIND: Final = 1  # inside IFLA_LINKINFO
@@ -35,8 +36,9 @@ EVERYTHING: Final = bytes(ROUTE.size)  # the request that lists all routes, or a
 _RTM_F_CLONED: Final = 0x200
 RTM_F_FIB_MATCH: Final = 0x2000  # asks for the matching route itself, and so for all its next hops
 
-# Attributes of a route. A rule uses the same numbers for its destination, priority and table.
+# Attributes of a route. A rule uses the same numbers for its destination, source, priority and table.
 RTA_DST: Final = 1
+RTA_SRC: Final = 2
 RTA_OIF: Final = 4
 RTA_GATEWAY: Final = 5
 RTA_PRIORITY: Final = 6  # the metric
@@ -45,13 +47,21 @@ RTA_METRICS: Final = 8
 RTA_MULTIPATH: Final = 9
 RTA_TABLE: Final = 15
 RTA_VIA: Final = 18
+RTA_UID, RTA_IP_PROTO, RTA_SPORT = 25, 27, 28  # of the packet, in a request for its route
 RTAX_MTU, RTAX_SSTHRESH, RTAX_ADVMSS = 2, 6, 8  # inside RTA_METRICS
 _NEXT_HOP: Final = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, hops, link
+
+# The other attributes of a rule, and its action FR_ACT_TO_TBL.
+FRA_IIFNAME: Final = 3
+FRA_SUPPRESS_IFGROUP, FRA_SUPPRESS_PREFIXLEN = 13, 14
+FRA_UID_RANGE, FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 20, 21, 22, 23, 24
+TO_TABLE: Final = 1
 
 MAIN_TABLE: Final = 254
 LOCAL_TABLE: Final = 255
 PROTOCOL_KERNEL: Final = 2
 PROTOCOL_STATIC: Final = 4
+PROTOCOL_DHCP: Final = 16
 
 # Route types, RTN_…
 UNICAST: Final = 1
@@ -69,6 +79,7 @@ class HostLink:
     alias: str
     mtu: int
     is_up: bool
+    master: int = 0  # the index of the bridge that it is a port of
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +131,7 @@ def unpack_link(body: bytes) -> HostLink:
         alias=_unpack_string(link.get(IFLA_ALIAS, b"")),
         mtu=unpack_int(link.get(IFLA_MTU, b"")),
         is_up=bool(flags & IFF_UP),
+        master=unpack_int(link.get(IFLA_MASTER, b"")),
     )
 
 
@@ -144,6 +156,10 @@ def _unpack_address(body: bytes) -> HostAddress | None:
         prefix=prefix,
         is_permanent=bool(flags & _IFA_F_PERMANENT),
     )
+
+
+def as_network(address: Address) -> Network:
+    return ip_network(address.packed)
 
 
 def encode_route(to: Address | Network, *, protocol: int = 0, scope: int = 0, kind: int = 0, flags: int = 0) -> bytes:

@@ -66,6 +66,7 @@ class Server:
     agent_uid: int = -1  # the only user who may connect to `listener`
     hosts_watch: int | None = None  # readable once another program has written or replaced the hosts file
     removals: int | None = None  # gets a byte whenever that has cost a name, for `wesher status --check`
+    resolv_conf_watch: int | None = None  # readable once that file has been written or replaced
     is_hosts_file_replaced: bool = False
 
     _schedule: Schedule = field(default_factory=Schedule)
@@ -126,6 +127,8 @@ class Server:
         handlers: dict[socket.socket | int, Callable[[], None]] = {self.signals: self._on_signal}
         if self.hosts_watch is not None:
             handlers[self.hosts_watch] = partial(self._on_hosts_file_written, self.hosts_watch)
+        if self.resolv_conf_watch is not None:
+            handlers[self.resolv_conf_watch] = partial(self._on_resolv_conf_written, self.resolv_conf_watch)
         if isinstance(self.mesh.device, UserspaceDevice) and not self.mesh.is_down:
             handlers[self.mesh.device.socket] = partial(self._advance_lifetime, Cause.WIREGUARD_GONE)
 
@@ -319,6 +322,10 @@ class Server:
         if repaired:
             self.log.warning("repaired: " + ", ".join(repaired))
         return bool(repaired)
+
+    def _on_resolv_conf_written(self, watch: int) -> None:
+        os.read(watch, 4096)
+        self.mesh.host.note_change()
 
     def _on_hosts_file_written(self, watch: int) -> None:
         """Restore the names as soon as another program has written the hosts file. A check could be minutes away, and

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -26,14 +27,16 @@ from privhelper.lifetime import TunnelsLost
 from privhelper.netlink import MAX_DATAGRAM, Netlink, messages
 from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Peer
+from privhelper.resolvers import parse_resolv_conf
 from privhelper.routes import TUNNEL_METRIC, Routes
-from privhelper.rtnetlink import DELETE_ROUTE, NEW_ADDRESS, NEW_ROUTE, HostLink
+from privhelper.rtnetlink import DELETE_ROUTE, DELETE_RULE, NEW_ADDRESS, NEW_ROUTE, NEW_RULE, HostLink
 from privhelper.rules import PeerVerdict, Surroundings, is_local_address
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.machine import NamespaceMachine
 from tests.lab import until
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
+from wesher.launcher.wireguard.blocking import block_at_boot
 from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
@@ -150,10 +153,12 @@ def make_link(
     keep: bool = False,
     mtu: int = 1380,
     accepted: Collection[str] = (),
+    inside: Collection[str] = (),
 ) -> Link:
     """Return the helper's link on an existing TUN device."""
     known = [ip_address(resolver) for resolver in resolvers]
     options = replace(pinned(NAME, net, mtu), accept_routes=tuple(AcceptedSubnet(ip_network(one)) for one in accepted))
+    options = replace(options, inside=tuple(map(ip_network, inside)))
     return open_link(netlink, options, index, known, keep=keep)
 
 
@@ -982,7 +987,7 @@ def test_the_helpers_own_link_does_not_count(link: Link, overlay: tuple[Network,
 )
 def test_the_resolvers_are_read_from_resolv_conf(text: str, expected: list[str]) -> None:
     """Invalid lines are ignored."""
-    assert [ip_address(address) for address in expected] == list(links.parse_resolv_conf(text))
+    assert [ip_address(address) for address in expected] == parse_resolv_conf(text)
 
 
 # --- accepted networks -------------------------------------------------------------------------------------------
@@ -1050,20 +1055,28 @@ def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
     assert set() == network_routes()
 
 
-def test_a_local_network_with_the_same_numbers_wins(
-    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+@pytest.fixture
+def inside(accepting: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]]) -> Link:
+    """Return the link of the next helper, which is inside all of its accepted networks."""
+    networks = ACCEPTED[overlay[0].version]
+    made = make_link(netlink, index, overlay[0], accepted=networks, inside=networks)
+    made.check()
+    return made
+
+
+def test_a_local_network_with_the_same_numbers_wins_on_a_host_that_is_inside(
+    inside: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
-    """So a node in the network itself talks to its neighbours directly. This also holds for a slow link: NetworkManager
-    gives 600 to wireless ones."""
+    """This also holds for a slow link: NetworkManager gives 600 to wireless ones."""
     text = ACCEPTED[overlay[0].version][0]
     machine.ip(*LAN, f"route add {text} dev lan metric 600")
-    accepting.check()
+    inside.check()
     assert "lan" == get_outgoing_link(ip_network(text)[5])
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["subnet", "single address"])
 def test_an_accepted_network_is_reached_directly_only_while_the_host_is_attached_to_it(
-    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine, number: int
+    inside: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine, number: int
 ) -> None:
     """The host's own subnet is wider, so the accepted prefix would win."""
     networks = ACCEPTED[overlay[0].version]
@@ -1073,17 +1086,141 @@ def test_an_accepted_network_is_reached_directly_only_while_the_host_is_attached
     machine.ip(*LAN)
     for leave in (f"address del {address}", "link set lan down"):
         machine.ip(f"address add {address}")
-        assert [] == accepting.check()
+        assert [] == inside.check()
         assert "lan" == get_outgoing_link(neighbour)
         machine.ip(leave)
-        assert [] == accepting.check()
+        assert [] == inside.check()
         assert NAME == get_outgoing_link(neighbour)
         assert expected_routes(networks) == network_routes()
     machine.ip("link set lan up", f"address replace {address}")
-    accepting.check()
-    accepting.delete()
-    accepting.unblock_all()
+    inside.check()
+    inside.delete()
+    inside.unblock_all()
     assert set() == network_routes()
+
+
+def list_rules(version: int) -> list[str]:
+    done = subprocess.run(["ip", f"-{version}", "rule"], capture_output=True, text=True, check=True, timeout=10)
+    return done.stdout.splitlines()
+
+
+@pytest.mark.parametrize("number", range(4))
+def test_no_route_of_a_dhcp_server_takes_an_accepted_network(
+    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine, number: int
+) -> None:
+    """Not even a host route inside the overlay net, which the rule for the nodes' addresses would follow."""
+    host = ip_network(ACCEPTED[overlay[0].version][number])[-1]
+    accepting.assign(overlay[1][0])
+    machine.ip(*LAN, f"route add {host} dev lan proto dhcp metric 1")
+    assert NAME == get_outgoing_link(host)
+    accepting.delete()
+    assert get_outgoing_link(host) is None
+
+
+def test_a_host_may_be_inside_a_part_of_an_accepted_network(
+    accepting: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+) -> None:
+    subnet = ip_network(ACCEPTED[overlay[0].version][0])
+    first_half, second_half = subnet.subnets()
+    later = make_link(netlink, index, overlay[0], accepted=[str(subnet)], inside=[str(first_half)])
+    machine.ip(*LAN)
+    for length in (subnet.prefixlen, subnet.prefixlen - 4):
+        machine.ip("address flush dev lan", f"address add {subnet[9]}/{length} dev lan")
+        repair(later, overlay[1][0], [])
+        assert ("lan", NAME) == (get_outgoing_link(first_half[5]), get_outgoing_link(second_half[5]))
+
+
+def test_the_rules_of_accepted_networks_are_changed_only_when_the_host_changes(
+    accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+) -> None:
+    """Each change of a rule causes another check, so the helper would never come to rest."""
+    subnet = ip_network(ACCEPTED[overlay[0].version][0])
+    repair(accepting, overlay[1][0], [])
+    elsewhere = list_rules(subnet.version)
+
+    machine.ip(*LAN, f"address add {subnet[9]}/{subnet.prefixlen - 4} dev lan")
+    accepting.check()
+    attached = list_rules(subnet.version)
+    with patch.object(Netlink, "change", autospec=True, side_effect=Netlink.change) as change:
+        accepting.check()
+    assert not {call.args[1] for call in change.call_args_list} & {NEW_RULE, DELETE_RULE}
+
+    machine.ip("link delete lan")
+    accepting.check()
+    assert len(attached) > len(elsewhere)
+    assert elsewhere == list_rules(subnet.version)
+
+
+def test_the_next_start_keeps_the_rules_and_removes_a_direct_route_from_the_main_table(
+    inside: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+) -> None:
+    """The previous helper was inside the network, or didn't ask. Answers to neighbours keep their route throughout."""
+    networks = ACCEPTED[overlay[0].version]
+    subnet = ip_network(networks[0])
+    machine.ip(*LAN, f"address add {subnet[9]}/{subnet.prefixlen - 4} dev lan" + " nodad" * (subnet.version == 6))
+    repair(inside, overlay[1][0], [])
+    answer = ("route", "get", str(subnet[5]), "from", str(subnet[9]), "ipproto", "tcp", "sport", "22")
+    original_change = Netlink.change
+
+    def change_and_look(*arguments: Any, **options: Any) -> None:
+        original_change(*arguments, **options)
+        assert "lan" == ip(*answer)[0]["dev"]
+        assert get_outgoing_link(subnet[5]) in allowed_links
+
+    for allowed_links in (("lan", NAME), (NAME,)):  # noqa: B007 - `change_and_look` reads it
+        later = make_link(netlink, index, overlay[0], accepted=networks[:1])
+        unblock_addresses(netlink, NAME, kept=later.pinned)
+        with patch.object(Netlink, "change", change_and_look):
+            later.check()
+        assert NAME == get_outgoing_link(subnet[5])
+    assert "lan" not in {row.get("dev") for row in ip(f"-{subnet.version}", "route", "show", str(subnet))}
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_an_accepted_network_is_blocked_at_boot_except_for_answers_dhcp_and_dns(
+    netlink: Netlink,
+    overlay: tuple[Network, list[Address]],
+    machine: NamespaceMachine,
+    tmp_path: Path,
+    *,
+    is_inside: bool,
+) -> None:
+    subnet = ip_network(ACCEPTED[overlay[0].version][0])
+    options = replace(pinned(NAME, overlay[0]), accept_routes=(AcceptedSubnet(subnet),))
+    block_at_boot(replace(options, inside=(subnet,) if is_inside else ()), str(tmp_path), is_net_known=True)
+    machine.ip(*LAN, f"address add {subnet[9]}/{subnet.prefixlen} dev lan" + " nodad" * (subnet.version == 6))
+
+    assert ("lan" if is_inside else None) == get_outgoing_link(subnet[5])
+    packets = [f"from {subnet[9]} ipproto tcp sport 22", "ipproto udp dport 53"]
+    if subnet.version == 4:
+        packets.append("ipproto udp sport 68 dport 67")
+    for packet in packets:
+        assert "lan" == ip("route", "get", str(subnet[5]), *packet.split())[0]["dev"]
+
+
+def test_another_mesh_keeps_its_nodes_inside_an_accepted_network(
+    accepting: Link, netlink: Netlink, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+) -> None:
+    other_net, rest = ip_network(ACCEPTED[overlay[0].version][0]).subnets()
+    machine.start_wireguard("wgother")
+    other_link = links.find_link(netlink, "wgother")
+    assert other_link is not None
+    other = open_link(netlink, pinned("wgother", other_net), other_link.index)
+    repair(other, other_net[1], [other_net[2]])
+
+    repair(accepting, overlay[1][0], [])
+    assert ("wgother", NAME) == (get_outgoing_link(other_net[2]), get_outgoing_link(rest[2]))
+
+
+def test_an_infinite_lease_is_not_a_network_that_the_administrator_has_configured(
+    netlink: Netlink, index: int, machine: NamespaceMachine
+) -> None:
+    """Or else it would take the addresses of known nodes. systemd-networkd and NetworkManager add such a route."""
+    link = make_link(netlink, index, NET)
+    machine.ip(*LAN, "address add 10.1.2.77/24 dev lan", "route add default via 10.1.2.254 proto dhcp src 10.1.2.77")
+    assert not is_local_address(link.host.surroundings(), ip_address("10.1.2.3"), is_blocked=True)
+    machine.ip("address add 10.1.3.77/24 dev lan")
+    assert is_local_address(link.host.surroundings(), ip_address("10.1.3.3"), is_blocked=True)
 
 
 def test_no_member_gets_an_address_in_an_accepted_network(
@@ -1103,7 +1240,7 @@ def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
     peer = overlay[1][1]
     link.route([peer])
     link.route([])
-    later = make_link(netlink, index, overlay[0], accepted=[str(peer)])
+    later = make_link(netlink, index, overlay[0], accepted=[str(peer)], inside=[str(peer)])
     later.check()
     assert get_outgoing_link(peer) is None
     assert [peer] == list(later.blocked)
@@ -1152,7 +1289,8 @@ def test_two_instances_can_accept_the_same_network(
     options = replace(accepting.pinned, interface="wgother")
     other = open_link(netlink, options, other_link.index)
     host = ip_network(ACCEPTED[overlay[0].version][0])[5]
-    other.check()
+    repair(accepting, overlay[1][0], [])
+    repair(other, overlay[1][1], [])
     first = get_outgoing_link(host)
     for _ in range(3):
         assert [] == accepting.check() + other.check()

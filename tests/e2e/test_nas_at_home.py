@@ -41,7 +41,7 @@ def test_a_laptop_reaches_the_nas_through_a_relay_when_away_and_directly_at_home
     only_nas = f"{nas.address}/32"
     neighbour.start("gateway", "--watch", "--routes", only_nas)
     start(server)
-    start(at_home, "--join", server.address, "--accept-routes", only_nas)
+    start(at_home, "--join", server.address, "--accept-routes", only_nas, "--inside", only_nas)
     until(lambda: status(server)["peers"], 10, "the laptop at home is in the mesh")
     until(lambda: who_answers(at_home, nas.address) == "NAS", 10, "it reaches the NAS without a gateway")
 

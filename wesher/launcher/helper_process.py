@@ -18,6 +18,7 @@ from privhelper.hosts import OLD_BANNER, HostsFile
 from privhelper.log import Log
 from privhelper.netlink import Netlink
 from privhelper.options import Pinned
+from privhelper.resolvers import RESOLV_CONF
 from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
@@ -41,7 +42,7 @@ from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
-from wesher.launcher.wireguard.blocking import open_names_record, restore_blocks_and_open_record
+from wesher.launcher.wireguard.blocking import block_subnets, open_names_record, restore_blocks_and_open_record
 from wesher.launcher.wireguard.held_names import disable_lines_outside
 from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link import (
@@ -167,6 +168,8 @@ def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: i
     if hosts_fd is not None:
         disable_lines_outside(pinned, hosts_fd)  # those whose address is no longer in --overlay-net
 
+    block_subnets(routing, pinned)  # first, because a subnet may have become wider or narrower
+
     # An earlier run may have blocked addresses outside the present --overlay-net and --accept-routes. The helper never
     # looks outside these networks, so unblock such addresses here.
     unblock_addresses(routing, pinned.interface, kept=pinned)
@@ -227,7 +230,19 @@ def _open_helper_files(config: HelperConfig, hosts_fd: int | None, blocked_fd: i
         "revoked": config.node_keys.revoked_fd,
         "blocked": blocked_fd,
         "names": names_fd,
+        **(_open_resolv_conf() if config.pinned.accept_routes else {}),
     }
+
+
+def _open_resolv_conf() -> dict[str, int]:
+    """Return the file descriptors by which the helper follows the host's resolvers, or none without that file."""
+    try:
+        return {
+            "resolv.conf watch": watch_file(RESOLV_CONF, IN_CLOSE_WRITE | IN_ATTRIB),
+            "resolv.conf": os.open(RESOLV_CONF, os.O_RDONLY | os.O_CLOEXEC),
+        }
+    except OSError:
+        return {}
 
 
 def _build_configuration(
@@ -334,8 +349,9 @@ def encode_greeting(
         "guests": ",".join(map(str, guests)),
         "destinations": [str(destination) for destination in destinations],
     }
-    pinned_without_hosts_path = replace(pinned, hosts_file="")  # the agent has no use for the path
-    return _encode_json(asdict(pinned_without_hosts_path) | state)
+    options = asdict(replace(pinned, hosts_file=""))  # the agent has no use for the path
+    del options["inside"], options["own_subnets"]  # nor for these
+    return _encode_json(options | state)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
@@ -375,6 +391,10 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
 
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
+    if pinned.inside:
+        settings["inside"] = describe_value(pinned.inside)
+    if pinned.own_subnets:
+        settings["own-subnets"] = describe_value(pinned.own_subnets)
     if pinned.allow:
         settings["allow"] = describe_value(pinned.allow)
     if config.guests:

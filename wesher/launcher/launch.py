@@ -166,6 +166,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
                 log_format=config.log_format,
                 sandbox=config.sandbox,
                 agent_connection=helpers_end,
+                agent_uid=plan.agent_user.uid,
                 child_pids=tuple(child_pids),
                 kept_open_fds=(kill_pipe_writer,),
                 cluster_port=str(config.cluster_port),

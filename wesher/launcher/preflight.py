@@ -11,10 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from privhelper.addressing import Network
 from privhelper.host_networks import ALIAS, read_networks, surroundings
 from privhelper.options import Pinned
-from privhelper.rtnetlink import UNICAST
 from privhelper.sandbox import NoSandbox
 from wesher.common.wording.faults import Fault
 from wesher.launcher.spawn import LaunchError
@@ -43,15 +41,6 @@ class Preflight:
             around = surroundings(host, self._pinned.overlay_net)
             ipv6_remedy = links.find_ipv6_remedy(self.routing, self._pinned.interface)
             return overlay_check.check_overlay(self._pinned, around, ipv6_remedy=ipv6_remedy)
-
-    def find_local_networks(self, accepted: Network) -> list[Network]:
-        """Return the networks inside `accepted` to which this host has a route outside the tunnels."""
-        with _convert_to_launch_error():
-            host = read_networks(self.routing, accepted)
-        tunnels = {link.index for link in host.links if link.name == self._pinned.interface}
-        routes = [route for route in host.routes if route.kind == UNICAST and not route.links & tunnels]
-        overlapping = [route.destination for route in routes if route.destination.overlaps(accepted)]
-        return [network for network in overlapping if network.prefixlen >= accepted.prefixlen]
 
     def has_stale_link(self, *, in_kernel: bool) -> bool:
         """Return whether an earlier run left a link of this name. Raises LaunchError if there is one that isn't

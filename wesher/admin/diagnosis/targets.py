@@ -6,8 +6,10 @@ A node gets the steps of its tunnel (steps.py), followed by "connection" if a po
     gateway       some node advertises the subnet
     tunnel        the tunnel to that gateway works
     health check  the gateway's health check passes
-    route         the kernel routes the address into the tunnels, unless a local network takes precedence
+    route         the kernel routes the address into the tunnels, unless this host is inside the subnet
     connection    the host answers
+
+If it is, and reaches the address directly, the steps about the gateway are left out.
 
 The agent reports on the first, second and fourth. The others are tested here.
 """
@@ -31,13 +33,13 @@ from wesher.admin.diagnosis.examiner import TunnelExaminer, resolve
 from wesher.admin.diagnosis.host.listeners import list_listeners
 from wesher.admin.diagnosis.steps import find_cause
 from wesher.common.config.options import DISCARD_PORT, Contact, parse_join
-from wesher.common.host.addresses import find_source_address
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.steps import Step, StepState, broken, good, unknown
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.sandbox.egress import is_confined
+from wesher.launcher.wireguard.overlaps import find_users_route, is_direct_allowed
 
 _ANSWER_TIMEOUT_S: Final = 3.0
 
@@ -173,6 +175,8 @@ def examine_subnet_host(
             return _examine_own_subnet(status, route, target)
     for accepted in status.subnets:
         if target.ip in accepted.subnet:
+            if steps := _examine_direct_route(status, accepted, target.ip):
+                return steps | {"connection": _examine_neighbour(target)}
             return _examine_accepted_subnet(examiner, status, members, accepted, target)
     for member in members:
         for advertised in member.subnets:
@@ -190,6 +194,8 @@ def examine_subnet_route(
             return examine_own_route(status, route)
     for accepted in status.subnets:
         if address in accepted.subnet:
+            if direct_steps := _examine_direct_route(status, accepted, address):
+                return direct_steps
             steps = examine_gateway(examiner, status, members, accepted)
             if accepted.gateway is not None:
                 steps["route"] = examine_route(status, address)
@@ -269,14 +275,29 @@ def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Step]
 
 def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
     """Return the steps to a host in a subnet for which this node is a gateway."""
+    return examine_own_route(status, route) | {"connection": _examine_neighbour(target)}
+
+
+def _examine_neighbour(target: Endpoint) -> Step:
+    """Return the step "connection" for a host that this one reaches without a tunnel."""
     answer = _probe_host(target)
-    steps = examine_own_route(status, route)
     if answer is not None:
-        steps["connection"] = answer
-    else:
-        silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
-        steps["connection"] = _judge_silence(target, silence)
-    return steps
+        return answer
+    silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
+    return _judge_silence(target, silence)
+
+
+def _examine_direct_route(status: NodeStatus, accepted: ListedSubnet, address: Address) -> dict[str, Step]:
+    """Return the steps to `address` if this host may reach it without a tunnel and does so, and otherwise none."""
+    if not is_direct_allowed(str(status.node.interface), address):
+        return {}
+    exit_name = find_users_route(address)
+    if exit_name in ("", str(status.node.interface)):
+        return {}
+    return {
+        "subnet": good(f"this node accepts {accepted.subnet}, but is on the same network as {address}"),
+        "route": good(f"this host reaches {address} through {exit_name}, without a tunnel"),
+    }
 
 
 def _examine_accepted_subnet(
@@ -293,7 +314,7 @@ def _examine_accepted_subnet(
         return steps
 
     answer = _probe_host(target)
-    steps["route"] = examine_route(status, target.ip, has_answered=answer is not None)
+    steps["route"] = examine_route(status, target.ip)
     if answer is not None:
         steps["connection"] = answer
         return steps
@@ -347,15 +368,12 @@ def _explain_missing_gateway(status: NodeStatus, members: Iterable[ListedMember]
     return broken(accepted.explain_absence())  # which a newly started agent doesn't report yet
 
 
-def examine_route(status: NodeStatus, address: Address, *, has_answered: bool = False) -> Step:
-    """Return the step that says whether the kernel routes `address` into the tunnels. Another route is fine too if the
-    host there `has_answered`."""
-    source = find_source_address(address)
-    if source == status.node.overlay_addr:
-        return good(f"{address} is routed through {status.node.interface}")
-    if has_answered:
-        return good(f"this host reaches {address} from {source}, without a tunnel")
-    path = f"packets leave from {source}" if source else "there is no route"
+def examine_route(status: NodeStatus, address: Address) -> Step:
+    """Return the step that says whether the kernel routes `address` into the tunnels."""
+    exit_name = find_users_route(address)
+    if exit_name == str(status.node.interface):
+        return good(f"{address} is routed through {exit_name}")
+    path = f"packets leave through {exit_name}" if exit_name else "there is no route"
     return broken(Fault.OTHER_ROUTE(address=address, interface=status.node.interface, path=path))
 
 

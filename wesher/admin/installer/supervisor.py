@@ -16,13 +16,14 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from wesher.admin.installer import layout, progress, release_file, selinux, services
-from wesher.admin.installer.health import Baseline, await_health, take_baselines
+from wesher.admin.installer.health import Baseline, await_health, describe_overlaps, take_baselines
 from wesher.admin.installer.progress import Answer, Stage
 from wesher.common.host.files import read_text, sync_directory, umask, write_file
 from wesher.common.host.programs import run_program
 from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import show_unit, systemctl
+from wesher.launcher.wireguard.route_probes import remove_probe_exemptions
 
 STEADY_S: Final = 10.0
 """How long a release must work before the owner is asked. Some crashes take a few rounds of gossip."""
@@ -254,7 +255,9 @@ def finish() -> None:
         with layout.lock():
             layout.remove_old_releases()
         stage = Stage.DONE
-        remark = "" if services.list_agents() else "no wesher service is running, so nothing was tested"
+        remark = "\n".join(describe_overlaps())
+        if not services.list_agents():
+            remark = "no wesher service is running, so nothing was tested"
     except (UserError, OSError) as error:
         stage = Stage.FAILED
         remark = f"the new release has passed its test and stays, but then {error}"
@@ -264,5 +267,6 @@ def finish() -> None:
 
 
 def _clean_up() -> None:
+    remove_probe_exemptions()
     layout.return_files_to_package()
     shutil.rmtree(WORK_DIRECTORY, ignore_errors=True)

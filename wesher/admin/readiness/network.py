@@ -35,7 +35,6 @@ from wesher.common.host.users import Credentials, has_capability
 from wesher.common.service.systemd import can_run_services
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import abbreviate_list, escape_name
-from wesher.gateway.exits import find_local_overlaps
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.settings import read_overlays
@@ -47,6 +46,7 @@ from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
+from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 
 _KERNEL_WIREGUARD_UNKNOWN: Final = "cannot tell whether the kernel has WireGuard, because its modules are hidden here"
@@ -377,19 +377,12 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
 
 def _rate_accepted_subnet(start: PlannedStart, network: Network, gateways: Sequence[str]) -> tuple[Level, str]:
     """Return the finding for a subnet that this node accepts from `gateways`, or from any node if there are none."""
-    with closing(Preflight(start.pinned)) as preflight:
-        routes_within = preflight.find_local_networks(network)
-
     if any(network.overlaps(route.network) for route in start.config.routes):
         return ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
-    if routes_within:  # this host routes the subnet, or a part of it, outside the tunnels
-        return warning(
-            f"{network}: this host has its own route to {abbreviate_list(routes_within)}, which it uses instead of a "
-            "gateway; if that is a different network, renumber one of the two"
-        )
+    if network in start.pinned.inside_parts:
+        return ok(f"{network} is reached directly while this host is attached to it, because of --inside")
 
-    # This host may also be attached to a larger network that contains the subnet.
-    overlap_warnings = find_local_overlaps([network])
+    overlap_warnings = find_overlaps(SubnetSettings([network], start.pinned.inside))
     if overlap_warnings:
         return warning(str(overlap_warnings[0]))
     return ok(f"{network} is accepted from {_describe_gateways(gateways)}")

@@ -19,6 +19,7 @@ _PUBLISHED: Final = (
     "allow",
     "guests",
     "accept-routes",
+    "inside",
     "hosts-suffix",
     "overlay-net",
     "wireguard-port",

@@ -493,6 +493,14 @@ def _parse_accepted_route(text: str) -> AcceptedSubnet:
     return AcceptedSubnet(parse_subnet(network), gateways)
 
 
+def parse_inside(text: str) -> tuple[Network, ...]:
+    """Parse a list of subnets. Raises ValueError if one is invalid, or if there are too many."""
+    subnets = tuple(dict.fromkeys(parse_subnet(part.strip()) for part in text.split(",")))
+    if len(subnets) > MAX_ACCEPTED_ROUTES:
+        raise ValueError(f"{len(subnets)} subnets are too many; list at most {MAX_ACCEPTED_ROUTES}")
+    return subnets
+
+
 def parse_subnet(text: str) -> Network:
     """Return a network in which hosts can have addresses. Raises ValueError for anything else, or if host bits are
     set."""
@@ -663,6 +671,9 @@ PINNED_OPTIONS: Final = (
     Option("accept-routes", "NET,...", "", parse_accepted_routes, OptionGroup.SUBNETS,
         "Route these subnets through the nodes that advertise them. Each must exactly match a subnet in a gateway's "
         "--routes."),
+    Option("inside", "NET,...", "", parse_inside, OptionGroup.SUBNETS,
+        "This host is inside these subnets of --accept-routes, or parts of them, so reach them directly and "
+        "unencrypted. Not for a laptop, which can't tell its home from a hotel."),
     OWNER_OPTION,
     Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
         "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports or "

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from privhelper.addressing import Address, Network, is_edge
-from privhelper.options import AcceptedSubnet, AccessRule, Pinned
+from privhelper.options import AcceptedSubnet, AccessRule, Pinned, intersect
 from privhelper.rules import matches_name
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import (
@@ -27,6 +27,7 @@ HELPER_ONLY_OPTIONS: Final = (
     "address",
     "address-range",
     "hosts-file",
+    "inside",
     "allow",
     "guests",
     KEY_DIR_OPTION.name,
@@ -84,6 +85,7 @@ class StartOptions:
     hosts_suffix: str = ""
     no_etc_hosts: bool = False
     accept_routes: tuple[AcceptedSubnet, ...] = ()
+    inside: tuple[Network, ...] = ()
     owner: tuple[bytes, ...] = ()
     allow: tuple[AccessRule, ...] = ()
     guests: tuple[GuestAddress, ...] = ()
@@ -156,6 +158,7 @@ def _refuse_helper_options(command_line_names: Collection[str]) -> None:
 def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     """Return the options that the agent cannot change. Raises ValueError if two of them conflict."""
     _check_pinned_options(options)
+    accepted_subnets = [subnet.network for subnet in options.accept_routes]
     return Pinned(
         node_name=node_name,
         overlay_net=options.overlay_net,
@@ -174,6 +177,8 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         unsigned=options.unsigned,
         accept_routes=options.accept_routes,
         allow=options.allow,
+        inside=options.inside,
+        own_subnets=tuple(intersect(accepted_subnets, [route.network for route in options.routes])),
     )
 
 

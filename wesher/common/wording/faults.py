@@ -220,9 +220,8 @@ class Fault(Enum):
     NETWORK_GATEWAY_DOWN = ("{address}: its gateway {name} is down",
         "if {name} is not just restarting, start it, or advertise the subnet from another node")
     NETWORK_IS_LOCAL = (
-        "{address} overlaps this host's own network {other_address}, whose addresses are reached directly and "
-        "unencrypted instead of through a gateway",
-        "if these are different networks, renumber one of them")
+        "{address} overlaps this host's own network {other_address}, but connections to it go through the tunnel",
+        "if this host is inside that subnet and never leaves it, [--inside +{address}]")
     NETWORK_DIFFERS = ("{address}: {name} advertises {other_address} instead",
         "use exactly the same subnet on both nodes")
     NETWORK_NOT_TRUSTED = (

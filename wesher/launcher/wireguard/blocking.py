@@ -25,7 +25,7 @@ from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
 from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.wireguard.link import open_rtnetlink
+from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 
 _SUFFIX: Final = ".blocked"
 _NAMES_SUFFIX: Final = ".names"
@@ -77,8 +77,13 @@ def _open_record(path: str, pinned: Pinned, helper: Credentials, line_bytes: int
     return fd
 
 
+def block_subnets(routing: Netlink, pinned: Pinned) -> None:
+    """Add the blocking routes of the accepted subnets. Raises OSError."""
+    _block_all(Routes(routing, pinned), pinned.accepted_subnets)
+
+
 def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
-    """Block the accepted subnets and the recorded addresses, and add the routing rule, before there is a link. Raises
+    """Block the accepted subnets and the recorded addresses, and add the routing rules, before there is a link. Raises
     OSError.
 
     The record may still have addresses of a former overlay net, which stay open. But if the net is only a guess, all
@@ -86,12 +91,14 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
     """
     with closing(open_rtnetlink()) as routing:
         routes = Routes(routing, pinned)
-        _block_all(routes, pinned.accepted_subnets)
+        block_subnets(routing, pinned)
 
         recorded = _read_recorded_addresses(_locate_record(key_dir, pinned.interface))
         inside = [address for address in recorded if address in pinned.overlay_net]
         _block_all(routes, inside if is_net_known else recorded)
         routes.place_rule()
+        if find_link(routing, pinned.interface) is None:  # or else its helper has placed rules that fit the host
+            routes.place_subnet_rules(is_followed=False)
 
 
 def find_former_interface(key_dir: str, interface: str) -> str | None:

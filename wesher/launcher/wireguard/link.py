@@ -14,14 +14,14 @@ import struct
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address, derive
 from privhelper.host_networks import ALIAS, HostNetworks
-from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, unpack_int
+from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, u32, unpack_int
 from privhelper.options import Pinned
-from privhelper.routes import RULE_PRIORITY
+from privhelper.resolvers import MAX_RESOLV_CONF_BYTES, RESOLV_CONF, parse_resolv_conf
+from privhelper.routes import RULE_PRIORITY, is_own_rule
 from privhelper.rtnetlink import (
     DELETE_LINK,
     GET_ROUTE,
@@ -32,6 +32,7 @@ from privhelper.rtnetlink import (
     RTA_OIF,
     RTA_PRIORITY,
     RTA_TABLE,
+    RTA_UID,
     HostLink,
     read_links,
 )
@@ -46,7 +47,7 @@ TUN: Final = "tun"
 UAPI_DIRECTORY: Final = "/run/wireguard"
 """The directory in which wg(8) looks for userspace interfaces. Each has a socket `<interface>.sock`."""
 
-RESOLVER_FILES: Final = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
+RESOLVER_FILES: Final = (RESOLV_CONF, "/run/systemd/resolve/resolv.conf")
 """The files that list this host's resolvers. The first may list only systemd-resolved's stub."""
 
 _NETLINK_GENERIC: Final = 16  # NETLINK_GENERIC
@@ -190,22 +191,9 @@ def read_host_resolvers() -> Sequence[Address]:
     for path in RESOLVER_FILES:
         try:
             with open(path, encoding="utf-8", errors="replace") as file:
-                resolvers += parse_resolv_conf(file.read(65536))
+                resolvers += parse_resolv_conf(file.read(MAX_RESOLV_CONF_BYTES))
         except OSError:
             continue
-    return resolvers
-
-
-def parse_resolv_conf(resolv_conf: str) -> Sequence[Address]:
-    """Return the resolvers in the text of a resolv.conf, skipping invalid addresses."""
-    resolvers = []
-    for line in resolv_conf.splitlines():
-        fields = line.split()
-        if len(fields) > 1 and fields[0] == "nameserver":
-            try:
-                resolvers.append(ip_address(fields[1].split("%")[0]))
-            except ValueError:
-                continue
     return resolvers
 
 
@@ -256,11 +244,15 @@ def _is_go_wesher_running(proc_directory: str) -> bool:
     return any(process.read_program().startswith(_GO_PROGRAM) for process in processes)
 
 
-def find_route_interface(address: Address) -> str:
-    """Return the interface through which packets for `address` leave, or "" if there is no route. Raises OSError."""
-    header = _encode_query(FAMILY[address.version], prefix_length=address.max_prefixlen)
+def find_route_interface(address: Address, *, uid: int | None = None) -> str:
+    """Return the interface through which packets for `address` leave, or "" if there is no route. They are this user's
+    packets, unless there is a `uid`. Raises OSError."""
+    request = _encode_query(FAMILY[address.version], prefix_length=address.max_prefixlen)
+    request += attribute(RTA_DST, address.packed)
+    if uid is not None:
+        request += attribute(RTA_UID, u32(uid))
     with closing(open_rtnetlink()) as routing:
-        route = routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed))
+        route = routing.ask(GET_ROUTE, request)
     if route is None:
         return ""
     index = unpack_int(attributes(route, ROUTE.size)[RTA_OIF])
@@ -283,13 +275,14 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
         routes = [routing.ask(GET_ROUTE, route_query + attribute(RTA_DST, address.packed)) for address in overlay_addrs]
-        rules = routing.dump(GET_RULE, rule_query, lambda body: attributes(body, ROUTE.size))
+        rules = routing.dump(GET_RULE, rule_query, bytes)
     if link is None:
         return []
 
     # A rule diverts packets if it selects a routing table that sends them to another interface.
     diverting_tables = _find_diverting_tables(routes, link.index)
-    diverting_rules = [rule for rule in rules if rule.get(RTA_TABLE) in diverting_tables]
+    foreign_rules = [attributes(body, ROUTE.size) for body in rules if not is_own_rule(body, interface)]
+    diverting_rules = [rule for rule in foreign_rules if rule.get(RTA_TABLE) in diverting_tables]
     priorities = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in diverting_rules}
 
     # Priority 0 is the kernel's own rule for local addresses, and RULE_PRIORITY is the helper's.

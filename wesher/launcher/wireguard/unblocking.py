@@ -133,7 +133,7 @@ def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
 
 def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
     """Unblock the addresses and subnets of the instance with `interface`, and remove its direct routes and routing
-    rule. The overlay net and the accepted subnets of `kept` are left alone. Raises OSError."""
+    rules. The overlay net and the accepted subnets of `kept` are left alone. Raises OSError."""
     _delete(routing, rtnetlink.DELETE_ROUTE, _read_direct_routes(routing, interface, kept))
     _delete(routing, rtnetlink.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
     _delete(routing, rtnetlink.DELETE_RULE, _read_own_rules(routing, interface, kept))
@@ -141,15 +141,22 @@ def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None =
 
 def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
     """Remove the routes through the link with the index `link` to subnets that are no longer accepted. The previous
-    helper may have left them along with its link. Raises OSError."""
+    helper may have left them along with its link. Raises OSError.
+
+    If it has given an accepted subnet's route the scope "link", replace that, or it could attract a next hop.
+    """
 
     def select_stale(body: bytes) -> bytes | None:
         subnet = _get_tunnelled_subnet(body, link)
-        if subnet is None or subnet in pinned.accepted_subnets:
+        *_, scope, _, _ = rtnetlink.ROUTE.unpack_from(body)
+        if subnet is None or (subnet in pinned.accepted_subnets and not scope):
             return None
         return body
 
-    _delete(routing, rtnetlink.DELETE_ROUTE, rtnetlink.read_routes(routing, select_stale))
+    stale_routes = rtnetlink.read_routes(routing, select_stale)
+    for subnet in set(map(rtnetlink.destination, stale_routes)).intersection(pinned.accepted_subnets):
+        routes.Routes(routing, pinned, link).add_tunnel(subnet)
+    _delete(routing, rtnetlink.DELETE_ROUTE, stale_routes)
 
 
 def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
@@ -206,22 +213,31 @@ def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -
         is_ours = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
         if not is_ours:
             return None
-        is_kept = kept is not None and rtnetlink.destination(body) in kept.accepted_subnets
+        is_kept = kept is not None and _overlaps_subnets(body, kept)
         return None if is_kept else body
 
     return rtnetlink.read_routes(routing, select_stale)
 
 
 def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    """Return the netlink messages of the routing rules of `interface`, except the one for `kept`'s overlay net."""
+    """Return the netlink messages of the routing rules of `interface`, except those for `kept`'s overlay net and
+    accepted subnets."""
 
     def select_stale(body: bytes) -> bytes | None:
         if not routes.is_own_rule(body, interface):
             return None
-        is_kept = kept is not None and rtnetlink.destination(body) == kept.overlay_net
+        is_kept = kept is not None and (
+            rtnetlink.destination(body) == kept.overlay_net or _overlaps_subnets(body, kept)
+        )
         return None if is_kept else body
 
     return routing.dump(rtnetlink.GET_RULE, rtnetlink.EVERYTHING, select_stale)
+
+
+def _overlaps_subnets(body: bytes, pinned: Pinned) -> bool:
+    """Return whether a route or a rule concerns an accepted subnet. The helper itself removes those that are
+    stale, after it has added the replacement."""
+    return any(rtnetlink.destination(body).overlaps(subnet) for subnet in pinned.accepted_subnets)
 
 
 # --- the process -----------------------------------------------------------------------------------------------------

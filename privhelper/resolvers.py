@@ -1,0 +1,45 @@
+"""The DNS servers that this host asks, whose port 53 is exempt from an accepted subnet's tunnel (subnet_rules.py)."""
+
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+
+RESOLV_CONF: Final = "/etc/resolv.conf"
+MAX_RESOLV_CONF_BYTES: Final = 1 << 16
+
+_RESOLVED_STUB: Final = ip_address("127.0.0.53")
+
+
+def parse_resolv_conf(resolv_conf: str) -> list[Address]:
+    """Return the resolvers in the text of a resolv.conf, skipping invalid addresses."""
+    resolvers = []
+    for line in resolv_conf.splitlines():
+        fields = line.split()
+        if len(fields) > 1 and fields[0] == "nameserver":
+            with suppress(ValueError):
+                resolvers.append(ip_address(fields[1].split("%")[0]))
+    return resolvers
+
+
+def read_resolvers(fd: int | None, at_start: Collection[Address]) -> Collection[Address] | None:
+    """Return the servers that the host asks now, given RESOLV_CONF as `fd`, and those that the launcher has found.
+
+    Return None if there is no telling: a local cache chooses them, or the file was replaced, and we can open no other.
+    """
+    if fd is None:
+        return None
+    try:
+        listed = parse_resolv_conf(os.pread(fd, MAX_RESOLV_CONF_BYTES, 0).decode(errors="replace"))
+        is_replaced = not os.path.samestat(os.fstat(fd), os.stat(RESOLV_CONF))
+    except OSError:
+        return None
+
+    if _RESOLVED_STUB in listed:  # systemd-resolved binds to the link for a lease's servers, which need no exemption
+        return at_start
+    if is_replaced or any(resolver.is_loopback for resolver in listed):
+        return None
+    return listed

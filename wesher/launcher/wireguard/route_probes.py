@@ -1,0 +1,42 @@
+"""Keep the previous release from mistaking this host's neighbours for lost clients during an upgrade's trial.
+
+The previous release supervises the trial, and takes a client for cut off if a UDP socket that is connected to its
+discard port gets another source address than before. If that release reached an attached subnet directly, this happens
+to every client there, although the host still answers them (privhelper/subnet_rules.py). So during the trial,
+that port of these clients is routed as their answers are.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+from contextlib import closing, suppress
+from typing import Final
+
+from privhelper import rtnetlink
+from privhelper.addressing import Address
+from privhelper.host_networks import DIRECT_TABLE
+from privhelper.netlink import CREATE, attribute, attributes
+from privhelper.subnet_rules import Rule
+from wesher.common.config.options import DISCARD_PORT
+from wesher.launcher.wireguard.link import open_rtnetlink
+
+_DISCARD: Final = (DISCARD_PORT, DISCARD_PORT)
+_NOT_FOREIGN: Final = attribute(rtnetlink.FRA_PROTOCOL, bytes([rtnetlink.PROTOCOL_KERNEL]))  # so the helper stays put
+
+
+def exempt_probes(client: Address) -> None:
+    """Route the probes for `client` to its own network. Raises OSError."""
+    with closing(open_rtnetlink()) as routing:
+        for table in (rtnetlink.MAIN_TABLE, DIRECT_TABLE):  # without a priority, each goes before all others
+            rule = Rule(rtnetlink.as_network(client), table, protocol=socket.IPPROTO_UDP, destination_ports=_DISCARD)
+            routing.change(rtnetlink.NEW_RULE, rule.encode() + _NOT_FOREIGN, CREATE)
+
+
+def remove_probe_exemptions() -> None:
+    ports = b"".join(port.to_bytes(2, sys.byteorder) for port in _DISCARD)
+    with suppress(OSError), closing(open_rtnetlink()) as routing:
+        for rule in routing.dump(rtnetlink.GET_RULE, rtnetlink.EVERYTHING, bytes):
+            is_for_discard_port = attributes(rule, rtnetlink.ROUTE.size).get(rtnetlink.FRA_DPORT_RANGE) == ports
+            if is_for_discard_port and _NOT_FOREIGN in rule:
+                routing.change(rtnetlink.DELETE_RULE, rule)
