@@ -70,6 +70,7 @@ _SENT_FAULTS: Final = (
     Fault.NO_TUNNEL_YET,
     Fault.NOT_A_MEMBER,
     Fault.PEER_LEFT,
+    Fault.PEER_FORGOTTEN,
     Fault.PEER_TOKEN_REVOKED,
     Fault.PEER_TOKEN_EXPIRED,
 )

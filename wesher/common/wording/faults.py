@@ -336,6 +336,7 @@ class Fault(Enum):
     NAME_CONFLICT = "name (ignoring case) belongs to {name}", _RENAME_ONE
     NOT_A_MEMBER = "it is not in this node's member list", "check the status of both nodes again in a moment"
     PEER_LEFT = "it has left the mesh (incarnation {number})", ""
+    PEER_FORGOTTEN = "it has been forgotten (incarnation {number})", "check the status of both nodes again in a moment"
     CLOCK = "its clock is decades ahead", "compare `date` on both hosts, and correct whichever clock is wrong"
     METADATA_UNREAD = ("it cannot read this node's metadata",
         "[without --meta-format]; if the Go nodes run different versions, install the same version on all of them")
