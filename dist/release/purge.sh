@@ -8,7 +8,8 @@ for program in /usr/local/sbin/wesher /usr/local/bin/wesher /usr/sbin/wesher /us
 done
 rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
   /etc/default/wesher.before-set /etc/default/wesher.identity /etc/default/wesher.retired-guests \
-  /etc/wireguard/wesher-guests.conf /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
+  /etc/wireguard/wesher-guests.conf /etc/wireguard/wesher-guests.exit-filter \
+  /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
 rmdir /etc/wesher /etc/systemd/system/wg-quick@wesher-guests.service.d 2>/dev/null || true
 heading=$(grep -sv -m 1 '^# Set by a mesh file:' /etc/default/wesher || true)
 case $heading in '# /etc/default/wesher'*) rm /etc/default/wesher ;; esac
