@@ -14,11 +14,9 @@ from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
-from privhelper.rtnetlink import read_addresses, read_links
+from privhelper.rtnetlink import read_addresses
 from wesher.common.host.addresses import find_source_address
-from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.guests import Guest
 
 _SHORTEST_PREFIX_BITS: Final = 8
@@ -104,23 +102,6 @@ def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
         addresses = read_addresses(routing)
     on_tunnels = {address.local for address in addresses if address.index in indexes}
     return {address.local for address in addresses} - on_tunnels
-
-
-def find_local_overlaps(subnets: Collection[Network], gateways: Collection[Address] = ()) -> list[Diagnosis]:
-    """Return a warning for each accepted subnet that overlaps a network to which this host is attached, and which
-    therefore wins. A network with one of the addresses in `gateways` is evidently the intended one."""
-    if not subnets:
-        return []
-    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        links = {link.index for link in read_links(routing) if link.is_up and link.alias != ALIAS}
-        attached = dict.fromkeys(address.network for address in read_addresses(routing) if address.index in links)
-
-    warnings = []
-    for subnet in subnets:
-        for network in attached:
-            if subnet.overlaps(network) and not any(gateway in network for gateway in gateways):
-                warnings.append(Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network))
-    return warnings
 
 
 def find_translated(guests: Iterable[Guest]) -> dict[Address, Address]:

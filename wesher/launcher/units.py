@@ -46,6 +46,7 @@ from wesher.launcher.name_removals import count_removal
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
 from wesher.launcher.wireguard.held_names import restore_names
+from wesher.launcher.wireguard.overlaps import SubnetSettings
 from wesher.launcher.wireguard.unblocking import unblock_as_root
 
 _UNIT_DIRECTORIES: Final = (
@@ -84,6 +85,7 @@ def block_known_addresses() -> None:
         overlay_net=net,
         interface=recorded_interface,
         accept_routes=tuple(route for route in routes if not contains_overlay_net(route.network, net)),
+        inside=tuple(SubnetSettings.from_settings(settings).inside),
     )
     _block_addresses(pinned, key_dir, is_net_known=is_net_known)
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from wesher.admin.installer import layout, location, selinux, services
 from wesher.admin.installer.accounts import create_users
+from wesher.admin.installer.health import describe_overlaps, vouch_for_neighbours
 from wesher.admin.installer.take_over import run_take_over
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.host.files import prepare_file, read_text, umask
@@ -56,6 +57,8 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
             elif take_over:
                 # The Go wesher keeps the interface until the take-over below, so wireguard-go can't start yet.
                 _provide_wireguard(start=False)
+            for overlap in describe_overlaps():
+                warn(overlap)
 
         if not is_packaged:
             layout.remove_old_releases()
@@ -77,6 +80,7 @@ def install_on_trial(release: str) -> None:
     _load_system_files()
     if failed := services.restart(list(outdated)):
         raise UserError(f"{failed[0]} failed to start; see: sudo journalctl -u {failed[0]}")
+    vouch_for_neighbours()
     _renew_one_shot_services()
 
 

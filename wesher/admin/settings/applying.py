@@ -28,7 +28,7 @@ from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.service.instance import Settings
 from wesher.common.wording.advice import update_setup
-from wesher.gateway.exits import find_local_overlaps
+from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 
 
 class Outcome(NamedTuple):
@@ -56,7 +56,7 @@ def apply_plan(
         return Outcome(f"saved in {file.path}")
 
     warnings = []
-    if "WESHER_ACCEPT_ROUTES" in plan.changed:
+    if not {"WESHER_ACCEPT_ROUTES", "WESHER_INSIDE", "WESHER_ROUTES"}.isdisjoint(plan.changed):
         warnings = _describe_local_overlaps(plan.options)
 
     if not plan.is_running:
@@ -100,13 +100,10 @@ def describe_restart(
 
 
 def _describe_local_overlaps(options: StartOptions) -> list[str]:
-    """Return warnings about the accepted subnets that overlap a network of this host. Those that the node advertises
-    itself are left out, because a gateway is expected to be attached to them."""
-    foreign_subnets = []
-    for accepted in options.accept_routes:
-        if not any(accepted.network.overlaps(route.network) for route in options.routes):
-            foreign_subnets.append(accepted.network)
-    return [str(overlap) for overlap in find_local_overlaps(foreign_subnets)]
+    """Return warnings about the accepted subnets that overlap a network of this host, unless it is inside them."""
+    accepted = [subnet.network for subnet in options.accept_routes]
+    inside = [*options.inside, *(route.network for route in options.routes)]
+    return [str(overlap) for overlap in find_overlaps(SubnetSettings(accepted, inside))]
 
 
 def _restart_without_trial(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:

@@ -17,6 +17,7 @@ from wesher.common.host.addresses import find_source_address, is_of_this_host
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.socket_table import FIRST_EPHEMERAL_PORT, Socket, list_sockets
 from wesher.launcher.wireguard.link import find_route_interface
+from wesher.launcher.wireguard.overlaps import is_answered_on_own_link
 from wesher.launcher.wireguard.trusted_links import is_trusted
 
 # From <linux/netfilter/nfnetlink_conntrack.h> and <linux/netfilter/nf_conntrack_tcp.h>.
@@ -119,4 +120,11 @@ def is_outsider(client: Client) -> bool:
 def find_route(client: Client) -> Address | None:
     """Return the source address of the route to `client`, which tells the mesh from every other network. Return None if
     there is no route, or if this host has lost the address that the client is connected to."""
-    return find_source_address(client.address) if is_of_this_host(client.local) else None
+    return find_answer_source(client) if is_of_this_host(client.local) else None
+
+
+def find_answer_source(client: Client) -> Address | None:
+    """Return the source address of the route that the answers to `client` take, or None if there is none."""
+    if is_answered_on_own_link(client.address, client.local, client.port):
+        return client.local
+    return find_source_address(client.address)

@@ -23,7 +23,14 @@ from wesher.admin.settings.access import (
     find_unmatched_rules,
     leave_out_former_guests,
 )
-from wesher.admin.settings.clients import Client, is_outsider, list_clients, list_listening_ports, list_tracked_clients
+from wesher.admin.settings.clients import (
+    Client,
+    find_answer_source,
+    is_outsider,
+    list_clients,
+    list_listening_ports,
+    list_tracked_clients,
+)
 from wesher.admin.settings.dependents import find_port_conflict, find_relay_conflict
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.access import policy
@@ -42,7 +49,6 @@ from wesher.common.config.changes import (
 from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import GUESTS_FILE, NOBODY, NODE_NAME_OPTION, describe_value
 from wesher.common.config.start_options import StartOptions
-from wesher.common.host.addresses import find_source_address
 from wesher.common.host.files import read_text
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.metadata.node import check_room_for_token
@@ -339,7 +345,7 @@ def _select_mesh_clients(
     """Return the `clients` that come through a tunnel, other than for gossip. If the node has no rules yet, add those
     that reach its overlay address from outside the mesh."""
     not_gossip = [client for client in clients if str(client.port) != old.get_text("cluster-port")]
-    through_tunnels = [client for client in not_gossip if find_source_address(client.address) == overlay_addr]
+    through_tunnels = [client for client in not_gossip if find_answer_source(client) == overlay_addr]
 
     # Only the first rules change anything for outsiders. Later, such a socket is a leftover, as of a former guest.
     if daemon.settings.find("allow"):

@@ -171,19 +171,19 @@ def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
     return str(explain_approval(status, daemon).values.get("approval", ""))
 
 
-def _find_local_overlaps(status: NodeStatus) -> Iterator[Diagnosis]:
-    """Yield a warning for each accepted subnet that overlaps a local network, unless this node advertises it too.
-
-    These are not among the problems, because a laptop that is at home is meant to reach its home directly.
-    """
+def _format_subnet_notes(status: NodeStatus, max_width: int | None) -> Iterator[Line]:
+    """Yield a note for each accepted subnet that this host is inside, and a warning for each other one that overlaps a
+    local network. That is no problem, because the subnet works as it would anywhere else."""
     if not status.subnets:
         return
-    from wesher.gateway.exits import find_local_overlaps  # noqa: PLC0415 - most nodes accept no subnet
+    from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps  # noqa: PLC0415 - most nodes accept no subnet
 
-    for accepted in status.subnets:
-        if not _is_advertised_here(accepted, status):
-            endpoints = [peer.endpoint for peer in status.peers if peer.name == accepted.gateway and peer.endpoint]
-            yield from find_local_overlaps([accepted.subnet], endpoints)
+    subnets = SubnetSettings.of_helper(str(status.node.interface))
+    for part in subnets.inside_parts:
+        note = f"this host is inside {part}, and reaches it directly and unencrypted whenever it is attached to it"
+        yield from wrap(note, max_width)
+    for overlap in find_overlaps(subnets):
+        yield from colour_lines(wrap(f"warning: {overlap}", max_width), Colour.DOUBTFUL)
 
 
 def _is_advertised_here(accepted: ListedSubnet, status: NodeStatus | PublicStatus) -> bool:
@@ -226,8 +226,7 @@ def _format_full_status(
     if approval:
         yield from wrap(f"another owner can approve this node too, with: wesher-owner {approval}", max_width)
     yield from _format_waiting(status, max_width)
-    for overlap in _find_local_overlaps(status):
-        yield from colour_lines(wrap(f"warning: {overlap}", max_width), Colour.DOUBTFUL)
+    yield from _format_subnet_notes(status, max_width)
 
     table, problem = _tabulate_guests()
     if table:
@@ -297,6 +296,7 @@ def _find_host_problems(interface: str) -> list[str]:
     from wesher.admin.diagnosis.host.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
     from wesher.launcher.name_removals import find_repeated_removals  # noqa: PLC0415
+    from wesher.launcher.wireguard.overlaps import find_diverted_subnets  # noqa: PLC0415
 
     service = find_helper_service(interface)
     update_setup(service=service)
@@ -304,6 +304,7 @@ def _find_host_problems(interface: str) -> list[str]:
     problems = [str(fault) for fault in find_read_only_disk(interface)]
     problems += _find_damaged_retirements(service)
     problems += _find_guest_problems()
+    problems += map(str, find_diverted_subnets(interface))
     for find_faults in (find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals):
         problems += map(str, find_faults(interface))
     return problems

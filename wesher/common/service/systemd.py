@@ -37,6 +37,7 @@ _FILE_ONLY_OPTIONS: Final = {
     "interface": "blocking at boot and forwarding",
     "key-dir": "blocking at boot",
     "accept-routes": "blocking at boot",
+    "inside": "blocking at boot",
     "routes": "forwarding",
 }
 """The options that other units need too, and what for."""

@@ -36,7 +36,7 @@ def simulate_login(monkeypatch: pytest.MonkeyPatch, source: Address, local: Addr
     monkeypatch.setattr(planning, "read_text", lambda _: "")
     monkeypatch.setattr(planning, "list_clients", lambda: [Client(source, local, 22)])
     monkeypatch.setattr(planning, "list_tracked_clients", list)
-    monkeypatch.setattr(planning, "find_source_address", lambda _: local)
+    monkeypatch.setattr(planning, "find_answer_source", lambda _: local)
     monkeypatch.setattr(planning, "find_untrusted_bridges", lambda _: {})
 
 

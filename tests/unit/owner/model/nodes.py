@@ -449,7 +449,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guest_link, "_LOCK_FILE", f"guests.{_LOCK_FILE}")
     monkeypatch.setattr(probes, "_DEADLINES_FILE", "./probes")
     monkeypatch.setattr(guest_link, "os", SimpleNamespace(**{**vars(os), "geteuid": lambda: 0}))
-    monkeypatch.setattr("wesher.admin.settings.applying.find_local_overlaps", _ignore)
+    monkeypatch.setattr("wesher.admin.settings.applying.find_overlaps", _ignore)
     monkeypatch.setattr("wesher.admin.settings.verdict.measure_round_trip", lambda *_: 1.0)
     monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=_ignore))
     monkeypatch.setattr(os, "fsync", _host.sync)
