@@ -3,6 +3,10 @@
 Gossip forgets a leave after a minute, so a node that was off, asleep or cut off for longer never hears of it. The other
 nodes do remember. For a while after such an absence, this node therefore asks a few of them about each node that it
 finds missing, with the request that `wesher why` uses. A leave counts unless this node knows of a later incarnation.
+
+`wesher leave` and `wesher forget` make the others forget a node, but that message only spreads for a day. What they
+keep is an incarnation, which is the time of the command. A node that was forgotten merely because it was missing for
+too long keeps its own incarnation instead, so only one that is later than this node's last news counts as a leave.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from wesher.common.host.clock import monotonic
 from wesher.common.metadata.node import has_claim, is_hidden, is_transient
 from wesher.common.state.saved_state import LastState
 from wesher.common.wire.extensions import TunnelRequest
-from wesher.common.wording.faults import Fault, read_fault
+from wesher.common.wording.faults import Diagnosis, Fault, read_fault
 
 CATCH_UP_S: Final = 120.0
 """How long after an absence this node asks. It may take most of that to notice that a member no longer answers."""
@@ -41,12 +45,14 @@ class MissedLeaves:
         self._changed = asyncio.Event()
 
     def describe_leave(self, name: str) -> str:
-        """Return the encoded fault that tells another node that `name` has left, or "" if it hasn't."""
-        node = self._core.known_nodes.get(name)
-        if node is None or node.last_state is not LastState.LEFT:
-            return ""
+        """Return the encoded fault that tells another node that `name` has left or is forgotten, or else ""."""
         incarnation = self._get_last_incarnation(name)
-        return Fault.PEER_LEFT.encode(incarnation) if incarnation else ""
+        if not incarnation:
+            return ""
+        node = self._core.known_nodes.get(name)
+        if node is None:
+            return Fault.PEER_FORGOTTEN.encode(incarnation)
+        return Fault.PEER_LEFT.encode(incarnation) if node.last_state is LastState.LEFT else ""
 
     def on_event(self, event: Event) -> None:
         """Note the time if `event` suggests that this node is back from an absence, and wake `run` if that is recent.
@@ -122,13 +128,22 @@ class MissedLeaves:
                 continue
             self._asked_at[name] = monotonic()
 
-            fault, values = read_fault(view.tunnel.refusal)
-            if fault is not Fault.PEER_LEFT:
-                continue
-            incarnation = int(str(values["number"]))
-            if incarnation >= self._get_last_incarnation(name):
+            if self._is_news_of_leave(name, read_fault(view.tunnel.refusal)):
                 self._record_leave(name)
                 return
+
+    def _is_news_of_leave(self, name: str, answer: Diagnosis) -> bool:
+        """Return whether a member's `answer` about the node `name` reports a leave that isn't outdated."""
+        node = self._core.known_nodes.get(name)
+        if node is None or answer.fault not in (Fault.PEER_LEFT, Fault.PEER_FORGOTTEN):
+            return False
+
+        incarnation = int(str(answer.values["number"]))
+        last_incarnation = self._get_last_incarnation(name)
+        if answer.fault is Fault.PEER_LEFT:
+            return incarnation >= last_incarnation
+        # The incarnation of a member that was alive when this node stopped isn't saved.
+        return incarnation > (last_incarnation or node.last_alive_at or 0)
 
     def _record_leave(self, name: str) -> None:
         if name in self._list_live_names():  # it is back by now
