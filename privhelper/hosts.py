@@ -15,7 +15,7 @@ has to leave a file that is correct, and these are the means:
 
 The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
 would let the helper's user replace any file there. All other lines are the operator's, and we never touch them while
-wesher runs. When it stops, any that come after our disabled lines are moved up to close the gap.
+we have names there. When the last ones go for good, any lines after them are moved up to close the gap.
 """
 
 import errno
@@ -103,7 +103,7 @@ class HostsFile:
     def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
         """Make `names` our only lines, and return whether a line had to be added.
 
-        `at_exit` marks the last write, which may move the operator's lines, and waits for the disk.
+        `at_exit` marks the last write, which waits for the disk. If it leaves no names, it may move other lines.
 
         Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
         """
@@ -127,7 +127,8 @@ class HostsFile:
             if not may_go_on:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-            self._cut_out_disabled(at_exit=at_exit)
+            # A resolver can miss a line that moves, and would then ask the DNS for the node's name.
+            self._cut_out_disabled(may_move_all=at_exit and not names)
             self._add_lines(missing_lines)
         finally:
             self._set_lock(fcntl.F_UNLCK)
@@ -186,11 +187,11 @@ class HostsFile:
                 self._pwrite(b"#", line.start())
         return missing_lines
 
-    def _cut_out_disabled(self, *, at_exit: bool) -> None:
+    def _cut_out_disabled(self, *, may_move_all: bool) -> None:
         """Remove the gaps (runs of our disabled lines) that may be removed now. A resolver that reads the file in the
         meantime still finds every other line intact."""
         content = self._read()
-        first_gap = self._find_first_removable_gap(content, at_exit=at_exit)
+        first_gap = self._find_first_removable_gap(content, may_move_all=may_move_all)
         if first_gap is None:
             return
         if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
@@ -200,7 +201,7 @@ class HostsFile:
         tail_start = first_gap.start()
         remaining_lines = self._gap.sub(b"", content[tail_start:])
         if remaining_lines:
-            self._replace_tail(tail_start, remaining_lines, sync=at_exit)
+            self._replace_tail(tail_start, remaining_lines, sync=may_move_all)
         else:
             self._cut_off(tail_start, len(content))
 
@@ -211,15 +212,15 @@ class HostsFile:
         self._write_lines(appended, start, sync=False)
         os.ftruncate(self._fd, start + len(appended))
 
-    def _find_first_removable_gap(self, content: bytes, *, at_exit: bool) -> re.Match[bytes] | None:
+    def _find_first_removable_gap(self, content: bytes, *, may_move_all: bool) -> re.Match[bytes] | None:
         """Return the first gap (a run of our disabled lines) that may be cut out now, or None if there is none.
 
         Cutting out a gap moves all the lines after it, so the answer depends on which lines may move.
         """
-        if at_exit:  # any line may move
+        if may_move_all:
             return self._gap.search(content)
 
-        # While wesher runs, the operator's lines must stay in place.
+        # Otherwise, the operator's lines must stay in place.
         gaps = self._list_gaps_after_operators_lines(content)
         if not gaps:
             return None

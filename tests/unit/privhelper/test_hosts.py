@@ -457,6 +457,19 @@ def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[s
         assert path.stat().st_size == hosts.ONE_READ_BYTES + 1
 
 
+@pytest.mark.guards("F-174")
+@pytest.mark.parametrize("appended", [b"", b"192.0.2.1 printer\n"])
+def test_no_line_moves_at_an_exit_that_keeps_the_names(appended: bytes) -> None:
+    """The service's stop. A lookup that missed a name would ask the DNS."""
+    with hosts_file(b"#" * hosts.ONE_READ_BYTES + b"\n") as (path, file):
+        file.write(dict([A, B, C]))
+        file.write(dict([B, C]))
+        before = path.read_bytes() + appended
+        path.write_bytes(before)
+        file.write(dict([B, C]), at_exit=True)
+        assert path.read_bytes() == before
+
+
 def test_an_empty_line_that_the_operator_adds_is_kept() -> None:
     """Before that, the file had no line of the operator."""
     with hosts_file(b"") as (path, file):
