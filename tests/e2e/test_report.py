@@ -34,7 +34,10 @@ def test_a_broken_tunnel_and_a_dead_node_are_one_finding_each(make_lab: Callable
     def have_others_noticed() -> bool:
         return all(status(node)["mesh"]["failed"] for node in (first, second))
 
-    page.write_bytes(subprocess.check_output(command))
+    with page.open("wb") as file:
+        page.chmod(0o644)
+        subprocess.run(command, stdout=file, check=True)
+    assert page.stat().st_mode & 0o777 == 0o600
     with open_browser() as browser:
         browser.open(page)
         assert (browser.read(".finding a"), browser.read("aside")) == ([second.name, third.name], [])

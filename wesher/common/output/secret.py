@@ -1,4 +1,4 @@
-"""Keep a token or a key private when the user redirects it to a file, which most shells create with mode 644."""
+"""Keep a secret, such as a token, private when it is redirected to a file, which usually gets mode 644."""
 
 from __future__ import annotations
 

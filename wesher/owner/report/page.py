@@ -11,6 +11,7 @@ from pathlib import Path
 
 from wesher.common.access.rules import ALL_TRAFFIC
 from wesher.common.output.messages import CommandError
+from wesher.common.output.secret import make_output_private
 from wesher.common.wording.text import abbreviate_list, shorten
 from wesher.owner.commands.status import Survey, take_survey
 from wesher.owner.local.project import Project
@@ -30,6 +31,7 @@ def report(project: Project) -> None:
     """
     if sys.stdout.isatty():
         raise CommandError("the report is an HTML page; to save it, run: wesher-owner report >~/mesh.html")
+    make_output_private()  # it maps the mesh, and what is open there
     limits = Limits()
     survey = take_survey(project, restrict=limits.restrict)
     sys.stdout.writelines(render(survey, limits.exceeded))
