@@ -238,6 +238,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.common.parsing.bounded_json": "untrusted processes",
         "wesher.agent.api.server": "users of the control socket",
         "wesher.common.config.agent": "the launcher",
+        "wesher.launcher.firewall.keeper": "the launcher",
         "wesher.agent.helper.client": "the helper",
         "wesher.admin.diagnosis.host.firewall": "nft",
         "wesher.admin.joining.service": "root's own `wesher check`",

@@ -38,7 +38,7 @@ UNCONFINED_COMMANDS = {
     "/bin/sh -c 'PATH=/usr/bin:/bin; [ $SERVICE_RESULT = success ]": "writes to /run itself",
     "/bin/sh /usr/lib/wesher/guard-rules ": "reads the helper's settings, without following a link",
     "/usr/bin/wesher service refresh %n": "follows no link in the agent's directory, and writes as the helper's user",
-    "sh -c 'grep -qs ": "reads root's settings, and only lists the watcher's files",
+    "sh -c 'grep -Eqs ": "reads root's settings, and only lists the watcher's files",
     "chmod g+w /run/wesher.gateway\n": "changes the directory itself, which only root can replace",
 }
 """The start of each command that runs as root outside the sandbox, and why no confined process can misdirect it."""

@@ -39,13 +39,13 @@ def test_a_guest_reaches_its_own_ports_and_not_those_that_are_open_to_every_node
 
 def test_guests_come_and_go_without_a_change_to_the_sets_of_nodes(bench: Bench) -> None:
     bench.start_with("web1:22", "web1")
-    before = bench.nft("nft --stateless list ruleset")
+    before = bench.list_access_table()
     admit(bench, f"anna={ANNA},bob={BOB}")
     bench.start("anna+web1+bob:22,anna:80")
     assert all(bench.arrives(source, 22) for source in ("web1", ANNA, BOB))
     bench.guests, bench.pinned = (), replace(bench.pinned, accept_routes=())
     bench.start("web1:22")
-    assert bench.nft("nft --stateless list ruleset") == before
+    assert bench.list_access_table() == before
 
 
 def test_a_guest_that_is_dropped_loses_its_open_connections_even_if_a_rule_still_matches(bench: Bench) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
@@ -15,11 +15,10 @@ from pathlib import Path
 import pytest
 
 from privhelper.access import AccessSets
-from privhelper.addressing import MAX_ATTEMPT, derive
+from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.rules import matches_name
-from privhelper.service_manager import ServiceManager
 from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
@@ -27,8 +26,10 @@ from wesher.admin.settings.clients import Client, is_outsider, list_tracked_clie
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, leave_out_guests
 from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
 from wesher.common.host.nftables import NETLINK_NETFILTER
+from wesher.common.host.users import Credentials
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
-from wesher.launcher.wireguard import access_table
+from wesher.launcher.firewall.guard import Guard
+from wesher.launcher.firewall.tables import load_firewall
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table
 
@@ -52,6 +53,7 @@ class Bench:
     container: Node
     pinned: Pinned
     stack: ExitStack
+    routes: Sequence[Network] = ()
     owner: socket.socket | None = None
     guests: tuple[GuestAddress, ...] = ()
     source_ports: Iterator[int] = field(default_factory=lambda: count(20000))
@@ -60,14 +62,16 @@ class Bench:
         """Anything but the name of a node is an address already."""
         return str(self.pinned.overlay_net[NUMBERS[name]]) if name in NUMBERS else name
 
-    def start(self, rules: str) -> AccessSets | None:
+    def start(self, rules: str, *, forward_from: Sequence[Network] = ()) -> AccessSets | None:
         """Do what the launcher does under systemd, which has kept the previous socket."""
         pinned = replace(self.pinned, allow=parse_access_rules(rules) if rules else ())
         with inside(self.host.inside):
-            self.owner = open_access_table(pinned, GOSSIP_PORT, self.owner, has_successor=True, guests=self.guests)
+            self.owner = self.owner or self.stack.enter_context(connect(NETLINK_NETFILTER))
+            guard = Guard(pinned, self.routes, forward_from, self.guests)
+            load_firewall(guard, None, Credentials(0, 0), "off", stored=self.owner)
+            netfilter = open_access_table(pinned, GOSSIP_PORT, self.owner, self.guests)
         sets = {rule.pattern: name_set(pinned, rule.pattern) for rule in leave_out_guests(pinned.allow, self.guests)}
-        table = name_table(pinned.interface)
-        return self.owner and AccessSets(Netlink(self.stack.enter_context(self.owner)), table, sets)
+        return netfilter and AccessSets(Netlink(netfilter), name_table(pinned.interface), sets)
 
     def start_with(self, rules: str, *names: str) -> AccessSets:
         sets = self.start(rules)
@@ -173,14 +177,17 @@ class Bench:
                 raw.sendto(error, (own, 0))
         return "mtu 1300" in self.host.run("ip", "route", "get", far_end).stdout
 
+    def list_access_table(self) -> str:
+        """Return the table of --allow and any saved copy of it, as nft lists them."""
+        ruleset = self.nft("nft --stateless list ruleset")
+        return "".join(re.findall(r"^table inet wesher-wg9 .*?^}\n", ruleset, re.MULTILINE | re.DOTALL))
+
     def nft(self, commands: str) -> str:
         return self.host.run("sh", "-ec", commands).stdout
 
 
 @pytest.fixture(params=["10.9.0.0/24", "fd09::/64"])
-def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    monkeypatch.setenv("NOTIFY_SOCKET", "/nonexistent")
-    monkeypatch.setattr(access_table, "ServiceManager", lambda _: ServiceManager({}))  # `Bench` keeps the socket
+def bench(request: pytest.FixtureRequest) -> Iterator[Bench]:
     net = ip_network(request.param)
     inner = ip_network("172.17.0.0/24" if net.version == 4 else "fd17::/64")
     nodad = " nodad" if net.version == 6 else ""
@@ -198,7 +205,7 @@ def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         others.inside.ip(f"route add {inner} via {net[1]}")
         host.run("sysctl", "-q", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         until(lambda: others.ping(str(inner[2])), 10, "the container is reachable")
-        yield Bench(host, others, container, Pinned("db1", net, "wg9", 51820, 1420, 4000, 0, False), stack)
+        yield Bench(host, others, container, Pinned("db1", net, "wg9", 51820, 1420, 4000, 0, False), stack, [inner])
 
 
 @pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
@@ -208,7 +215,8 @@ def test_the_table_is_the_one_in_the_sample(bench: Bench) -> None:
     bench.host.inside.ip("address flush dev wg9 scope link")  # a real tunnel has no such address
     bench.start_with(RULES, "web1", "admin1")
     bench.others.inside.nft(SAMPLE.read_text())
-    ours, sample = (node.run("nft", "--stateless", "list", "ruleset").stdout for node in (bench.host, bench.others))
+    ours = bench.list_access_table()
+    sample = bench.others.run("nft", "--stateless", "list", "ruleset").stdout
     assert ours[ours.index("\tset ") :].splitlines() == sample[sample.index("\tset ") :].splitlines()
 
 
@@ -394,6 +402,7 @@ def test_every_address_that_the_node_can_move_to_is_closed_unless_it_is_used_oth
     bench.add_address(bench.host, of_lan, "eth1")
     bench.add_address(bench.others, of_peer, "cable")
     assert [bench.arrives_from_outside(address) for address in (moved, of_lan)] == [False, True]
+    bench.attach_stranger("docker0")
     assert bench.arrives_from_outside(of_peer, listener=bench.others)
 
 
@@ -466,13 +475,13 @@ def test_a_restart_keeps_the_nodes_of_a_pattern_only_while_it_is_in_use(bench: B
     bench.start(RULES)
     assert [bench.arrives(*one) for one in (("web1", 5432), ("admin1", 22))] == [True, False]
     assert bench.start("") is None
-    assert bench.nft("nft list ruleset") == ""
+    assert bench.list_access_table() == ""
 
 
 def test_a_start_removes_a_copy_that_a_saved_ruleset_has_left(bench: Bench) -> None:
     bench.nft("nft add table inet wesher-wg9")
     bench.start("")
-    assert bench.nft("nft list ruleset") == ""
+    assert bench.list_access_table() == ""
 
 
 def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:

@@ -22,11 +22,10 @@ import pytest
 
 from privhelper.access import AccessSets
 from privhelper.addressing import Address, Network
-from privhelper.netlink import Netlink
+from privhelper.netlink import Netlink, connect
 from privhelper.options import AccessRule, Pinned
 from privhelper.protocol import Peer
 from privhelper.rules import list_access_patterns
-from privhelper.service_manager import ServiceManager
 from tests.lab import Lab, Node
 from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNER
@@ -35,9 +34,9 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.config.changes import check_settings
 from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.options import is_open_to
+from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
-from wesher.launcher.wireguard import access_table
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table
 
@@ -127,7 +126,7 @@ class Gateway:
         options = check_settings(shared | file.select("gw"))
         pinned = replace(self._pinned, allow=options.allow, accept_routes=options.accept_routes)
         with inside(self._node.inside):
-            self._owner = open_access_table(pinned, 7946, self._owner, has_successor=True, guests=options.guests)
+            self._owner = open_access_table(pinned, 7946, self._owner or connect(NETLINK_NETFILTER), options.guests)
         assert self._owner is not None
         pinned = replace(pinned, allow=leave_out_guests(pinned.allow, options.guests))
         names = {one.pattern: name_set(pinned, one.pattern) for one in pinned.allow}
@@ -156,9 +155,7 @@ class Gateway:
     ],
     ids=["ipv4", "ipv6", "guests"],
 )
-def gateway(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
-    monkeypatch.setenv("NOTIFY_SOCKET", "@none")
-    monkeypatch.setattr(access_table, "ServiceManager", lambda _: ServiceManager({}))
+def gateway(request: pytest.FixtureRequest) -> Iterator[Gateway]:
     with Lab(1) as lab, ExitStack() as stack:
         overlay, subnet, head = request.param
         yield Gateway(lab.nodes[0], stack, ip_network(overlay), ip_network(subnet), head)

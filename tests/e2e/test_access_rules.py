@@ -65,6 +65,7 @@ def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) 
 
     ruled.signal(signal.SIGTERM)
     assert ruled.wait(20) == 0
+    database.wesher("leave")
     assert "wesher" not in database.run("nft", "list", "tables").stdout
 
 

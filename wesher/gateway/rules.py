@@ -11,8 +11,9 @@
     queries    Limits the rate of each guest's DNS queries.
     naming     Redirects the guests' DNS queries to their name server.
     returning  Completes the translation of this node's public address that `arriving` has begun, see `_list_web_rules`.
-    crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
-               would leave for a subnet through the wrong interface. Also clamps the MSS.
+    crossing   Drops what other hosts send, unless this host forwarded their packets before wesher or --forward-from
+               lets them into the mesh. Drops whatever would leave for a subnet through the wrong interface. Also
+               clamps the MSS.
     keeping    Exempts the mesh file's guests from all masquerading into a tunnel, including that of other programs.
     leaving    Masquerades, so that replies come back through this node.
     vouching   Has the last word on those guests, whom other nodes admit by their addresses; see `_list_vouching_rules`.
@@ -86,13 +87,14 @@ _CLAMP_MSS: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set r
 
 
 class Overlay(NamedTuple):
-    """A mesh that this host belongs to: its overlay `net`, the subnets that its nodes may reach through it, and this
-    node's access rules there."""
+    """A mesh that this host belongs to: its overlay `net`, the subnets that its nodes may reach through it, this
+    node's access rules there, and the local networks whose hosts may enter it."""
 
     interface: str
     net: Network
     subnets: Sequence[Network] = ()
     access_rules: Sequence[AccessRule] = ()
+    forward_from: Sequence[Network] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +126,8 @@ class Forwarding:
         overlays = []
         for overlay in self.overlays:
             subnets = [subnet for subnet in overlay.subnets if subnet.version == version]
-            overlays.append(overlay._replace(subnets=subnets))
+            forward_from = [net for net in overlay.forward_from if net.version == version]
+            overlays.append(overlay._replace(subnets=subnets, forward_from=forward_from))
 
         guests = [guest for guest in self.guests if guest.address.version == version]
         guests_net = None
@@ -134,7 +137,7 @@ class Forwarding:
 
     def is_empty(self) -> bool:
         """Return whether there is nothing to forward."""
-        return not any(overlay.subnets for overlay in self.overlays) and not self.guests
+        return not any(overlay.subnets or overlay.forward_from for overlay in self.overlays) and not self.guests
 
     def list_interfaces(self) -> set[str]:
         """Return the interfaces that have rules of their own."""
@@ -569,6 +572,9 @@ def _list_crossing_rules(
     yield f"oifname {tunnels} {_CLAMP_MSS}"
     yield "ct direction reply accept"
     yield "ct status dnat accept"
+    for overlay in forwarding.overlays:
+        if overlay.forward_from:
+            yield f"{_match_entering(family, overlay)} accept"
 
     for subnet in dict.fromkeys(_list_subnets(forwarding.overlays)):
         allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a node can have an address in the subnet
@@ -578,14 +584,22 @@ def _list_crossing_rules(
 
 
 def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
-    """Yield the chain `leaving`, which masquerades the nodes' packets for the subnets, and the guests' packets."""
+    """Yield the chain `leaving`, which masquerades the nodes' packets for the subnets, and the packets of the guests
+    and of the networks in --forward-from."""
     for condition, ports in _MASQUERADE:
         for overlay in forwarding.overlays:
             if overlay.subnets:
                 target = f"ct original {family} daddr {_format_set(overlay.subnets)}"
                 yield f"iifname {_quote(overlay.interface)} {condition}{target} masquerade{ports}"
+            if overlay.forward_from:
+                yield f"{_match_entering(family, overlay)} fib saddr type != local {condition}masquerade{ports}"
         if forwarding.guests:
             yield f"iifname {_quote(GUESTS_INTERFACE)} {condition}masquerade{ports}"
+
+
+def _match_entering(family: str, overlay: Overlay) -> str:
+    """Match what the networks in --forward-from send into the mesh. The guard has checked the source addresses."""
+    return f"oifname {_quote(overlay.interface)} {family} saddr {_format_set(list(_merge(overlay.forward_from)))}"
 
 
 def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Iterator[str]:

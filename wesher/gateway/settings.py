@@ -27,12 +27,16 @@ from wesher.gateway.state import read_plan
 
 
 def read_forwarding(
-    interface: str | None, routes: Sequence[Route] | None, mistakes: list[UserError] | None = None
+    interface: str | None,
+    routes: Sequence[Route] | None,
+    mistakes: list[UserError] | None = None,
+    forward_from: Sequence[Network] | None = None,
 ) -> Forwarding:
     """Return the configured subnets and guests.
 
     interface   a mesh to include even if no settings file describes it
-    routes      replace the configured subnets of that mesh, or of wesher.service if `interface` is None
+    routes      replace the configured subnets of that mesh, or of wesher.service if `interface` is None; so does
+                `forward_from` for the networks that may enter
 
     Raises UserError if a file is invalid or can't be read; see `read_overlays` for `mistakes`.
     """
@@ -40,12 +44,14 @@ def read_forwarding(
     main_interface = configured[0].interface  # that of wesher.service
     overlays = {overlay.interface: overlay for overlay in configured}
 
-    if interface is not None or routes is not None:
+    if interface is not None or routes is not None or forward_from is not None:
         chosen_interface = interface or main_interface
         if chosen_interface not in overlays:  # no settings file describes it, so assume the main mesh's overlay net
             overlays[chosen_interface] = Overlay(chosen_interface, overlays[main_interface].net)
         if routes is not None:
             overlays[chosen_interface] = overlays[chosen_interface]._replace(subnets=_get_subnets(routes))
+        if forward_from is not None:
+            overlays[chosen_interface] = overlays[chosen_interface]._replace(forward_from=forward_from)
 
     try:
         plan = _read_guests_into_plan(list(overlays.values()), mistakes)
@@ -72,7 +78,7 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
         is_listed = any(overlay.interface == guests_mesh for overlay in overlays)
         if not is_listed:
             # The mesh's service may be disabled. The guests' rules still need the mesh, so add it without its subnets.
-            overlays = [*overlays, managing_overlay._replace(subnets=())]
+            overlays = [*overlays, managing_overlay._replace(subnets=(), forward_from=())]
         guests_net = read_link(text).address.network
     else:
         with suppress(ValueError):  # the file may be missing, or describe no link
@@ -141,7 +147,8 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
         interface = settings.parse("interface")
         net = settings.parse("overlay-net")
         routes = settings.parse("routes") or ()
-        return Overlay(interface, net, _get_subnets(routes), rules)
+        forward_from = settings.parse("forward-from") or ()
+        return Overlay(interface, net, _get_subnets(routes), rules, forward_from)
     except ValueError as error:
         mistake = UserError(f"the settings in {instance.settings_file} are invalid: {error}")
 

@@ -15,7 +15,7 @@ import errno
 import fcntl
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
@@ -122,13 +122,16 @@ def _decode_guest(raw: Guest) -> Guest:
     return raw._replace(address=read_address(str(raw.address)), reach=reach, excepted=excepted)
 
 
-def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: list[Any]) -> Overlay:
+def _decode_overlay(
+    interface: str, net: str, subnets: list[str], access_rules: list[Any], forward_from: Sequence[str] = ()
+) -> Overlay:
     rules = tuple(_decode_rule(*fields) for fields in access_rules)
     return Overlay(
         interface=parse_interface(interface),
         net=read_network(net),
         subnets=[read_network(subnet) for subnet in subnets],
         access_rules=rules,
+        forward_from=tuple(read_network(network) for network in forward_from),
     )
 
 

@@ -199,6 +199,11 @@ def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, c
     return False
 
 
+def read_closed_interfaces() -> dict[int, set[str]]:
+    """Return the interfaces through which other hosts must not use this one as a router, by IP version."""
+    return {version: _read_record(version).closed_interfaces for version in VERSIONS}
+
+
 def has_tables() -> bool:
     """Return whether an earlier run has left a table to maintain or remove."""
     return any(_read_record(version).has_table for version in VERSIONS)

@@ -6,7 +6,7 @@ second. So the watcher only reads what the kernel has reported a change to, and 
     what has changed                    reaction                                        when
     the plan                            all of the below                                at once
     a helper's access rules             put them into the plan, for the guests          within 5 s
-    wesher's table, or the sysctl       restore it                                      at once
+    wesher's table, or the sysctl       restore it; backstop.py covers the gap          at once
     links, addresses or routes          bring the rules up to date, check the exits     within a budget (budget.py)
     other programs' rules               look for one that drops the packets             within a budget of its own
 """
@@ -29,6 +29,7 @@ from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.gateway import state
+from wesher.gateway.backstop import Backstop
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
 from wesher.gateway.exits import Exits
@@ -36,7 +37,7 @@ from wesher.gateway.foreign_tables import NFTABLES, ListingError, read_legacy_ta
 from wesher.gateway.health import judge, list_flows, read_plan_exits
 from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.settings import adopt_running_rules
-from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding
+from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding, read_closed_interfaces
 from wesher.gateway.upkeep import recording_verdicts
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
@@ -60,6 +61,7 @@ class _Changed(Flag):
 def watch() -> None:
     """Maintain the latest plan until there is none. Each warning is printed when it first applies."""
     keeper = None
+    backstop = Backstop()
     previous_warnings: set[str] = set()
     for changed in _wait_for_changes():
         try:
@@ -67,7 +69,10 @@ def watch() -> None:
                 keeper = _follow_plan(keeper)
                 if keeper is None:
                     return
+                # Before `maintain`, which may be slow or fail, and again because it may close another interface.
+                backstop.update(keeper.plan, read_closed_interfaces())
                 warnings = keeper.maintain(changed)
+                backstop.update(keeper.plan, read_closed_interfaces())
         except UserError as error:
             keeper = None  # so that the next round starts afresh
             warnings = [str(error)]

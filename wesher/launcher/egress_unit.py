@@ -1,67 +1,72 @@
 """wesher-egress.service, which loads the agent's egress table and has systemd keep the socket that owns it.
 
 The egress table (sandbox/egress.py) limits where the agent can connect. A table that a netlink socket owns is safe from
-other programs. Where a table can't have an owner, the unit keeps running instead, and loads it again whenever it has
-been removed.
+other programs. If systemd won't take the socket, the unit keeps running to hold it. Where a table can't have an owner,
+it keeps running too, and loads the table again whenever that has been removed.
 """
 
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
 import sys
-import time
-from typing import Final, NoReturn
 
-from privhelper.netlink import connect
+from privhelper.access import commit
+from privhelper.netlink import Netlink, connect
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF
+from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
-from wesher.common.host.nftables import delete_if_present, has_table
+from wesher.common.host.nftables import TableFlag
 from wesher.common.host.users import resolve_agent_user
+from wesher.common.output import messages
 from wesher.common.service.systemd import Service, read_command, read_service
-from wesher.launcher.sandbox.egress import Egress, delete_table, load_owned_table, load_table, name_table, open_owner
-from wesher.launcher.sockets import take_listen_fds, wait_for_barrier
-
-_PAUSE_S: Final = 0.05  # between two checks for the table, however often the firewall changes
+from wesher.common.wording.faults import Fault
+from wesher.launcher.firewall.keeper import keep_loaded
+from wesher.launcher.firewall.names import name_egress_table
+from wesher.launcher.sandbox.egress import Egress, add_sets, list_chains
+from wesher.launcher.sockets import store_socket, take_listen_fds, wait_for_barrier
 
 
 def confine_agent(unit: str) -> bool:
     """Load the egress table for the agent of `unit`, or remove the last one if it should have none. Return whether
-    there is one now.
-
-    The table's *owner* is a netlink socket that systemd keeps open. Other programs can't change or remove an owned
-    table. If the kernel or nft is too old for owners, the table is loaded without one. This function then never
-    returns: it watches the table, and reloads it whenever it is removed.
+    there is one now. If the table needs this process, this only returns by SIGTERM, and deletes the table then.
 
     Raises NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place.
     """
     manager = ServiceManager(os.environ)
-    owner = _take_stored_owner()
+    stored = _take_stored_owner()
     egress = _read_wanted_egress(unit)
-    table = name_table(unit)  # not named after the interface, which may have changed
+    table = name_egress_table(unit)  # not named after the interface, which may have changed
 
+    nft.delete_if_present(table.rstrip())  # a copy from a saved ruleset
     if egress is None:
-        delete_if_present(table, owner)
+        nft.delete_if_present(table, stored)
         _report(manager, "there is no table")
         return False
 
-    if owner is None:
-        owner = _open_and_store_owner(manager)
-    if owner is None:  # no netfilter socket can be opened, and a warning has said so
+    try:
+        owner = stored or connect(NETLINK_NETFILTER)
+        flags = TableFlag.OWNER if nft.can_own_tables() else TableFlag(0)
+        changes = list(nft.replace_table(table, flags, list_chains(egress), add_sets(table)))
+        commit(Netlink(owner), changes)
+    except OSError as error:
+        messages.warn(str(Fault.GUARD_REFUSED(reason=error.strerror)))
         _report(manager, "there is no table")
         return False
 
-    if load_owned_table(egress, owner, table):
+    if flags and (stored is not None or store_socket(manager, owner, "egress")):
         _report(manager, "the table is loaded")
         return True
-    if load_table(egress):  # without an owner
-        _report(manager, "watching the table")
-        _keep_loaded(egress)  # never returns
 
-    _report(manager, "there is no table")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    try:
+        notifications = connect(NETLINK_NETFILTER, NFTABLES_GROUP)
+        _report(manager, "watching the table")
+        keep_loaded(Netlink(owner), notifications, table, changes)
+    finally:
+        nft.delete_if_present(table, owner)  # systemd stops the agent first
     return False
 
 
@@ -74,31 +79,9 @@ def _take_stored_owner() -> socket.socket | None:
     return socket.socket(fileno=fd)
 
 
-def _open_and_store_owner(manager: ServiceManager) -> socket.socket | None:
-    """Return a new socket to own the table, which systemd keeps open from now on, or None after a warning."""
-    owner = open_owner()
-    if owner is not None:
-        manager.send("FDSTORE=1\nFDPOLL=0", [owner.fileno()])
-    return owner
-
-
 def _report(manager: ServiceManager, status: str) -> None:
     manager.ready(status)
     wait_for_barrier(manager)  # systemd can't tell whose message it is once the sender has exited
-
-
-def _keep_loaded(egress: Egress) -> NoReturn:
-    """Load the table again whenever it has been removed, until SIGTERM arrives. Then delete it."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    try:
-        while True:
-            with connect(NETLINK_NETFILTER, NFTABLES_GROUP) as changes:
-                if not has_table(name_table(egress.interface)):
-                    load_table(egress)
-                select.select([changes], [], [])
-            time.sleep(_PAUSE_S)
-    finally:
-        delete_table(egress.interface)  # systemd stops the agent first
 
 
 def _read_wanted_egress(unit: str) -> Egress | None:

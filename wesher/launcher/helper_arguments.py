@@ -4,7 +4,8 @@
 
 This uses argparse, because click would be 10,000 more lines loaded with CAP_NET_ADMIN. Every option is also a `WESHER_`
 variable, which the command line overrides. Both programs can share one environment file. Of the agent's
-variables, only those that say where it connects are read, and an invalid one is left for the agent to report.
+variables, only those that say where it connects and what it routes are read, and an invalid one is left for the agent
+to report.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from privhelper.addressing import Network
 from privhelper.options import Pinned
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import (
@@ -57,6 +59,8 @@ class HelperArguments:
     log_level: str
     log_format: str
     guests: tuple[GuestAddress, ...] = ()
+    routes: tuple[Network, ...] = ()  # the agent's, to which the guard lets the other nodes through
+    forward_from: tuple[Network, ...] = ()
     allowed_cluster_port: str = ""  # with --allow, the agent's variable, so that a change of it changes the digest
     port_contacts: tuple[Contact, ...] = ()  # those in the agent's --join that name a port, for `wesher invite`
 
@@ -105,6 +109,8 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         log_level=options.log_level,
         log_format=options.log_format,
         guests=options.guests,
+        routes=tuple(route.network for route in options.routes),
+        forward_from=options.forward_from,
         allowed_cluster_port=allowed_cluster_port,
         port_contacts=tuple(contact for contact in contacts if contact.port),
     )

@@ -33,6 +33,8 @@ from wesher.common.output import messages
 from wesher.common.output.journal import JOURNAL
 from wesher.common.service.running_helper import publish_settings
 from wesher.launcher import spawn
+from wesher.launcher.firewall.guard import Guard
+from wesher.launcher.firewall.tables import Firewall
 from wesher.launcher.keys import NodeKeys
 from wesher.launcher.name_removals import open_removals
 from wesher.launcher.sandbox.egress import Egress
@@ -68,7 +70,7 @@ class HelperConfig:
     The helper serves either `agent_connection`, to the agent that the launcher started, or agents that connect to
     `listener`. `has_successor` means that a service manager will start another helper after this one. `kept_open_fds`
     are merely held open. `cluster_port` and `port_contacts` are only known if the agent shares the helper's settings.
-    `egress` is what the launcher has confined the agent to.
+    `firewall` is what the launcher has loaded for `guard`.
     """
 
     pinned: Pinned
@@ -81,6 +83,8 @@ class HelperConfig:
     log_level: str
     log_format: str
     sandbox: str
+    guard: Guard
+    firewall: Firewall
     agent_connection: socket.socket | None = None
     listener: socket.socket | None = None
     agent_uid: int = -1
@@ -91,8 +95,6 @@ class HelperConfig:
     cluster_port: str = ""
     guests: tuple[GuestAddress, ...] = ()
     port_contacts: Sequence[Contact] = ()
-    egress: Egress | None = None
-    stored_netfilter: socket.socket | None = None  # the previous helper's, which the service manager has kept
     digest: str = ""  # of a separate helper's options
 
 
@@ -193,9 +195,7 @@ def _update_access_rules(
     cluster_port = 0  # unused without --allow
     if config.pinned.allow:
         cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default)
-    netfilter = open_access_table(
-        config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor, guests=config.guests
-    )
+    netfilter = open_access_table(config.pinned, cluster_port, config.firewall.stored, config.guests)
     if netfilter is None:
         return None
 
@@ -266,7 +266,7 @@ def _build_configuration(
         config.pinned,
         config.link,
         config.node_keys.private_gossip_key,
-        config.egress,
+        config.firewall.egress,
         has_hosts_file="hosts" in named_fds,
         guests=config.guests,
     )
@@ -309,7 +309,10 @@ def _install_helper_fds(
     log_fd = reopen_for_append(config.log_fd, os.O_NONBLOCK)
     configuration_fd = make_memfd("wesher-helper", encode_configuration(configuration))
     standard_streams = [open_dev_null(), open_dev_null(), log_fd]
-    install_fds([*standard_streams, configuration_fd, *named_fds.values(), *prepared.list_fds(), *config.kept_open_fds])
+    kept_open_fds = list(config.kept_open_fds)
+    if config.firewall.lifeline is not None:
+        kept_open_fds.append(config.firewall.lifeline)
+    install_fds([*standard_streams, configuration_fd, *named_fds.values(), *prepared.list_fds(), *kept_open_fds])
 
 
 def _watch_hosts_file(path: str) -> int | None:
@@ -385,7 +388,10 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         "key-dir": config.key_dir,
         "digest": config.digest,
         "port-contacts": ",".join(map(str, config.port_contacts)),
-        "confined-uid": "" if config.egress is None else config.egress.uid,
+        "confined-uid": "" if config.firewall.egress is None else config.firewall.egress.uid,
+        "firewall-table": config.firewall.table,
+        "firewall-failure": config.firewall.failure,
+        "guard-routes": ",".join(map(str, config.guard.routes)),
         "hosts-file-id": identify_file(pinned.hosts_file),
     }
 
@@ -395,6 +401,8 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         settings["inside"] = describe_value(pinned.inside)
     if pinned.own_subnets:
         settings["own-subnets"] = describe_value(pinned.own_subnets)
+    if config.guard.forward_from:
+        settings["forward-from"] = ",".join(map(str, config.guard.forward_from))
     if pinned.allow:
         settings["allow"] = describe_value(pinned.allow)
     if config.guests:

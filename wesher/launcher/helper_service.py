@@ -17,6 +17,7 @@ from typing import NamedTuple, NoReturn
 
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
+from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF, unquote_variables
 from wesher.common.host.files import umask
 from wesher.common.host.release import is_in_container
@@ -38,16 +39,18 @@ from wesher.common.wording.advice import update_setup
 from wesher.common.wording.faults import Fault
 from wesher.launcher import helper_process, sockets, spawn
 from wesher.launcher.directories import open_hosts_file_or_warn
+from wesher.launcher.firewall.guard import Guard
+from wesher.launcher.firewall.tables import STORED_FD_NAME, load_firewall
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.keys import NodeKeys, open_node_keys
 from wesher.launcher.preflight import Preflight, make_start_error
-from wesher.launcher.sandbox.egress import Egress, delete_table, load_table
+from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
 )
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard.access_table import STORED_FD_NAME, choose_table_flags
+from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
 
 log = logging.getLogger("helper")
@@ -58,7 +61,7 @@ class _InheritedFds(NamedTuple):
 
     listener: socket.socket | None  # for agents
     hosts_fd: int | None
-    netfilter: socket.socket | None  # the previous helper's, which owns the table of --allow
+    netfilter: socket.socket | None  # the previous helper's, which owns the firewall and the table of --allow
 
 
 def main() -> NoReturn:
@@ -110,9 +113,12 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             listener = _listen(arguments.listen, agent.uid)
         if hosts_fd is None and not opens_hosts_file_early:
             hosts_fd = _open_hosts_file(pinned)
-        egress = None
-        if not has_service_manager:  # under systemd, wesher-egress.service confines the agent
-            egress = _confine_agent(arguments, agent, user)
+        guard = Guard(pinned, arguments.routes, arguments.forward_from, arguments.guests)
+        if has_service_manager:  # wesher-egress.service confines the agent
+            manager = ServiceManager(os.environ)
+            firewall = load_firewall(guard, None, user, arguments.sandbox, manager=manager, stored=netfilter)
+        else:
+            firewall = load_firewall(guard, _choose_egress(arguments, agent, user), user, arguments.sandbox)
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
 
     if wireguard is None:  # no link could be reused
@@ -140,8 +146,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
             guests=arguments.guests,
             port_contacts=arguments.port_contacts,
-            egress=egress,
-            stored_netfilter=netfilter,
+            guard=guard,
+            firewall=firewall,
         )
     )
 
@@ -174,21 +180,13 @@ def _check_start_without_service_manager(arguments: HelperArguments) -> None:
         choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
 
 
-def _confine_agent(arguments: HelperArguments, agent: Credentials, helper: Credentials) -> Egress | None:
-    """Load the egress table, which limits where the agent can connect, and return what it enforces, or None if there is
-    no table.
-
-    The table has no owner, so that it stays after the helper: the agent can make the helper exit, and live on. It
-    matches packets by uid, so it would catch too much if the agent shared the helper's uid, or root's.
-    """
-    pinned = arguments.pinned
+def _choose_egress(arguments: HelperArguments, agent: Credentials, helper: Credentials) -> Egress | None:
+    """Return where the agent may connect, or None if it isn't confined. The rules match packets by uid, so they would
+    catch too much if the agent shared the helper's uid, or root's."""
     if arguments.sandbox == SANDBOX_OFF or agent.uid in (0, helper.uid):
-        delete_table(pinned.interface)
         return None
-
     destinations = Settings(unquote_variables(os.environ)).list_destinations()
-    egress = Egress(agent.uid, pinned.interface, pinned.wireguard_port, destinations)
-    return egress if load_table(egress) else None
+    return Egress(agent.uid, arguments.pinned.interface, arguments.pinned.wireguard_port, destinations)
 
 
 def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> socket.socket | None:

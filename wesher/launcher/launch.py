@@ -1,7 +1,8 @@
 """Start wesher's processes. The launcher runs as root, prepares everything, and finally execs the helper.
 
     process         user          file descriptors from 3 up
-    log process     helper's      what it merely holds open: the egress table, and a pipe (`kill_when_pipe_closes`)
+    log process     helper's      what it merely holds open: a pipe (`kill_when_pipe_closes`)
+    keeper          helper's      its configuration, its netfilter sockets, its sandbox (firewall/keeper.py)
     wireguard-go    helper's      the TUN link and the UAPI listener; not started with the kernel's WireGuard
     agent           agent's       its connection to the helper, its configuration, its sockets, its sandbox
     helper          helper's      its configuration, which lists the rest
@@ -27,6 +28,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
+from privhelper.addressing import Network
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
@@ -54,12 +56,14 @@ from wesher.launcher.directories import (
     hand_over_state,
     open_hosts_file_or_warn,
 )
+from wesher.launcher.firewall.guard import Guard
+from wesher.launcher.firewall.tables import load_firewall
 from wesher.launcher.helper_process import build_main_environment, exec_python_module
 from wesher.launcher.keys import open_node_keys
 from wesher.launcher.log_process import start_log_process
 from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error
 from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
-from wesher.launcher.sandbox.egress import Egress, load_owned_table, load_table, name_table, open_owner
+from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
 )
@@ -107,6 +111,7 @@ class LaunchPlan:
     state_dir: str
     key_dir: str
     guests: tuple[GuestAddress, ...] = ()
+    forward_from: tuple[Network, ...] = ()
 
 
 def launch(plan: LaunchPlan) -> NoReturn:
@@ -126,15 +131,13 @@ def launch(plan: LaunchPlan) -> NoReturn:
     node_keys = open_node_keys(plan.pinned, plan.key_dir, plan.helper_user)
 
     kill_pipe_reader, kill_pipe_writer = os.pipe()
-    egress, table_fds = _confine_agent(plan)
-    # The log process keeps two things open until it exits:
-    # - `table_fds`; when they close, the kernel removes the egress table, which confines the agent
-    # - `kill_pipe_reader`; when it closes, the kernel kills the agent
-    # The agent must die before the table goes. The kernel closes them in reverse order, so the pipe is passed last.
-    log_fd = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
+    log_fd = start_log_process(plan.helper_user, config.sandbox, kill_pipe_reader)
 
     block_signals()  # from here on, a signal must not kill us and leave the link behind
     try:
+        guard = Guard(plan.pinned, [route.network for route in config.routes], plan.forward_from, plan.guests)
+        firewall = load_firewall(guard, _choose_egress(plan), plan.helper_user, config.sandbox)
+
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         refuse_passed_fds(helpers_end)
         # The agent goes first, because its imports take longest. It waits for the helper, and dies with this process.
@@ -172,7 +175,8 @@ def launch(plan: LaunchPlan) -> NoReturn:
                 cluster_port=str(config.cluster_port),
                 guests=plan.guests,
                 port_contacts=[contact for contact in config.join if contact.port],
-                egress=egress,
+                guard=guard,
+                firewall=firewall,
             )
         )
     except (OSError, NoSandbox) as error:
@@ -300,33 +304,16 @@ def _update_recorded_name(plan: LaunchPlan) -> None:
         )
 
 
-def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
-    """Load the egress table, which limits where the agent can connect.
+def _choose_egress(plan: LaunchPlan) -> Egress | None:
+    """Return where the agent may connect, or None if it isn't confined.
 
-    Return what the table enforces (None if there is no table), and a list of file descriptors for the log process. The
-    list holds the netlink socket that owns the table, if one was opened. The kernel deletes the table when that socket
-    closes. The log process keeps it open because the agent is killed when the log process exits, so the agent never
-    outlives the table.
-
-    If an ordinary user starts wesher, agent and helper both run as that user. There is no table then, because it
-    couldn't tell the agent from the user's other programs.
+    If an ordinary user starts wesher, agent and helper both run as that user. The rules couldn't tell the agent from
+    the user's other programs then.
     """
     config = plan.agent_config
-    pinned = plan.pinned
     if config.sandbox == SANDBOX_OFF or plan.agent_user == plan.helper_user:
-        return None, []
-    owning_socket = open_owner()
-    if owning_socket is None:
-        return None, []
-
-    egress = Egress(plan.agent_user.uid, pinned.interface, pinned.wireguard_port, config.destinations)
-    # The name has our pid, because the last run's log process may be stuck on a paused terminal, and still own a table.
-    table = name_table(f"{pinned.interface}.{os.getpid()}")
-    is_loaded = load_owned_table(egress, owning_socket, table)
-    if not is_loaded:  # the kernel or nft is too old for an owned table
-        is_loaded = load_table(egress)
-    enforced = egress if is_loaded else None
-    return enforced, [owning_socket.detach()]
+        return None
+    return Egress(plan.agent_user.uid, plan.pinned.interface, plan.pinned.wireguard_port, config.destinations)
 
 
 def _hand_over_directories(plan: LaunchPlan) -> None:

@@ -104,6 +104,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         state_dir=options.state_dir,
         key_dir=options.key_dir,
         guests=options.guests,
+        forward_from=options.forward_from,
     )
 
 

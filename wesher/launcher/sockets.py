@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import select
 import socket
 import stat
 import time
@@ -35,7 +36,9 @@ from wesher.launcher.spawn import LaunchError
 _FIRST_LISTEN_FD: Final = 3
 
 _FD_NAME: Final = "gossip"
+_RECEIPT_FD_NAME: Final = "receipt"
 _BARRIER_TIMEOUT_S: Final = 5.0
+_REFUSAL_TIMEOUT_S: Final = 0.05  # systemd closes a file descriptor that it doesn't want in the background
 _RELEASE_TIMEOUT_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.01
 
@@ -65,7 +68,8 @@ def take_listen_fds(environment: Mapping[str, str], pid: int) -> list[tuple[str,
         fd = _FIRST_LISTEN_FD + i
         name = names[i] if i < len(names) else ""
         os.set_inheritable(fd, False)
-        passed.append((name, fd))
+        if name != _RECEIPT_FD_NAME:  # left by a process that was killed in `store_socket`
+            passed.append((name, fd))
     return passed
 
 
@@ -127,14 +131,40 @@ def store_sockets(sockets: Sequence[socket.socket], manager: ServiceManager) -> 
     manager.send(f"FDSTORE=1\nFDNAME={_FD_NAME}\nFDPOLL=0", [opened.fileno() for opened in sockets])
 
 
-def wait_for_barrier(manager: ServiceManager) -> None:
-    """Wait until the service manager has read all earlier messages, which it signals by closing the socket we pass."""
+def store_socket(manager: ServiceManager, opened: socket.socket, name: str) -> bool:
+    """Ask the service manager to keep a socket for the next start, and return whether it does.
+
+    systemd never answers, and ignores a whole message if SELinux withholds one of its file descriptors. So the socket
+    is sent a second time, along with a *receipt*: one end of a socket pair. If that stays open, systemd has accepted
+    the socket, and its store had room. The unit needs FileDescriptorStoreMax=2.
+    """
+    our_end, receipt = socket.socketpair()
+    with our_end:
+        with receipt:
+            manager.send(f"FDSTORE=1\nFDNAME={name}\nFDPOLL=0", [opened.fileno()])
+            manager.send(f"FDSTORE=1\nFDNAME={_RECEIPT_FD_NAME}\nFDPOLL=0", [opened.fileno(), receipt.fileno()])
+        is_stored = wait_for_barrier(manager) and not _is_closed_within(our_end, _REFUSAL_TIMEOUT_S)
+
+    manager.send(f"FDSTOREREMOVE=1\nFDNAME={_RECEIPT_FD_NAME}")
+    if not is_stored:  # in case it has been taken after all, by a systemd that is slow or had no room for the receipt
+        manager.send(f"FDSTOREREMOVE=1\nFDNAME={name}")
+    return is_stored
+
+
+def wait_for_barrier(manager: ServiceManager) -> bool:
+    """Wait until the service manager has read all earlier messages, which it signals by closing the socket we pass.
+    Return False if it takes too long."""
     our_end, managers_end = socket.socketpair()
-    manager.send("BARRIER=1", [managers_end.fileno()])
-    managers_end.close()
-    our_end.settimeout(_BARRIER_TIMEOUT_S)
-    with our_end, suppress(TimeoutError):
-        our_end.recv(1)
+    with our_end:
+        with managers_end:
+            manager.send("BARRIER=1", [managers_end.fileno()])
+        return _is_closed_within(our_end, _BARRIER_TIMEOUT_S)
+
+
+def _is_closed_within(our_end: socket.socket, timeout_s: float) -> bool:
+    """Return whether the other end of a socket pair is closed in time. Nothing is ever sent through the pair."""
+    readable, _, _ = select.select([our_end], [], [], timeout_s)
+    return bool(readable)
 
 
 def check_cluster_port(address: IPv4Address | IPv6Address, port: int) -> None:

@@ -41,6 +41,7 @@ from wesher.common.service.systemd import (
     systemctl,
 )
 from wesher.launcher.directories import remove_names
+from wesher.launcher.firewall.removal import remove_firewall
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.name_removals import count_removal
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
@@ -369,6 +370,7 @@ def _migrate_interface_state(
     _block_addresses(wanted.pinned, wanted.key_dir)
     unblock_as_root(former)
     _block_addresses(wanted.pinned, wanted.key_dir)
+    remove_firewall(former)
 
 
 def _is_current(running: Mapping[str, str], wanted: HelperArguments) -> bool:

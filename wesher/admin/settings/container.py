@@ -20,6 +20,7 @@ _PUBLISHED: Final = (
     "guests",
     "accept-routes",
     "inside",
+    "forward-from",
     "hosts-suffix",
     "overlay-net",
     "wireguard-port",

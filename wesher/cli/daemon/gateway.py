@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
+from privhelper.addressing import Network
 from wesher.cli.options import OptionType
 from wesher.cli.terminal import show
 from wesher.common.config.options import OPTIONS_BY_NAME, Route
@@ -20,7 +21,6 @@ from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.settings import read_forwarding
 from wesher.gateway.state import PLAN_FILE
-from wesher.gateway.system import VERSIONS, is_forwarding
 
 
 @click.command()
@@ -32,6 +32,13 @@ from wesher.gateway.system import VERSIONS, is_forwarding
     help=f"Forward traffic to these subnets. Default: WESHER_ROUTES in {SETTINGS_FILE}.",
 )
 @click.option(
+    "--forward-from",
+    metavar="NET,...",
+    type=OptionType(OPTIONS_BY_NAME["forward-from"]),
+    envvar="WESHER_FORWARD_FROM",
+    help=f"Forward traffic from these networks into the mesh. Default: WESHER_FORWARD_FROM in {SETTINGS_FILE}.",
+)
+@click.option(
     "--interface",
     metavar="DEV",
     type=OptionType(OPTIONS_BY_NAME["interface"]),
@@ -40,7 +47,14 @@ from wesher.gateway.system import VERSIONS, is_forwarding
 )
 @click.option("--remove", is_flag=True, help="Stop forwarding, and remove the rules.")
 @click.option("--watch", is_flag=True, help="Keep running, and restore the rules if another program removes them.")
-def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bool, watch: bool) -> None:
+def gateway(
+    *,
+    routes: Sequence[Route] | None,
+    forward_from: Sequence[Network] | None,
+    interface: str | None,
+    remove: bool,
+    watch: bool,
+) -> None:
     """Turns IP forwarding on, replaces the nftables table `wesher`, and reports anything else that keeps packets from
     being forwarded, such as another firewall. If there is nothing to forward, the table is removed, unless another
     program may need forwarding. Needs root.
@@ -49,21 +63,19 @@ def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bo
     and `wesher guest` does the same after each change. wesher-gateway-watch.service runs it with only --watch, which
     maintains whatever the latest run has set up.
     """
-    is_watch_only = watch and not remove and routes is None and interface is None
+    is_watch_only = watch and not remove and routes is None and forward_from is None and interface is None
     if is_watch_only and os.path.exists(PLAN_FILE):  # an earlier run has set up what is to be maintained
         watcher.watch()
         return
 
     # A typo in one mesh's settings must not leave the other meshes without their rules. So `read_forwarding` collects
-    # such errors in `mistakes`, and the first is raised only after the rules have been applied.
+    # such errors in `mistakes`, and the first is raised only after the rules have been applied. A watcher
+    # would never get that far, so it raises them at once.
     mistakes: list[UserError] = []
-    if watch:
-        forwarding = read_forwarding(interface, routes, mistakes=None)  # without a list, a mistake is raised at once
-    else:
-        forwarding = read_forwarding(interface, routes, mistakes=mistakes)
+    forwarding = read_forwarding(interface, routes, None if watch else mistakes, forward_from)
 
     if remove:  # forward nothing: keep the meshes, but without their subnets and without guests
-        overlays_without_subnets = [overlay._replace(subnets=()) for overlay in forwarding.overlays]
+        overlays_without_subnets = [overlay._replace(subnets=(), forward_from=()) for overlay in forwarding.overlays]
         forwarding = Forwarding(overlays_without_subnets)
 
     outcome = upkeep.apply(forwarding)
@@ -89,20 +101,15 @@ def _remind_to_watch_without_systemd(forwarding: Forwarding) -> None:
 
 def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
     """Yield the lines that say who can now reach what through this host."""
-    # With nothing to forward, wesher removes its nftables table, unless it has left forwarding on for another program.
-    is_table_removed = forwarding.is_empty() and not outcome.is_left_on_for_others
-    if is_table_removed and any(is_forwarding(ip_version) for ip_version in VERSIONS):
-        yield (
-            "this host is a router even without wesher, so other nodes can reach its networks; to prevent that, "
-            "drop forwarded packets from the overlay interface in the firewall"
-        )
-    elif forwarding.is_empty():
+    if forwarding.is_empty():
         yield "nothing is forwarded for other nodes or guests"
 
     for overlay in forwarding.overlays:
         reachable = [str(subnet) for subnet in overlay.subnets if subnet != forwarding.guests_net]
         if reachable:
             yield f"nodes on {overlay.interface} may reach {', '.join(reachable)}"
+        if overlay.forward_from:
+            yield f"hosts in {', '.join(map(str, overlay.forward_from))} may enter {overlay.interface} as this node"
         for subnet in overlay.subnets:
             if subnet == forwarding.guests_net:
                 yield f"nodes on {overlay.interface} may reply to the guests in {subnet}"

@@ -15,7 +15,7 @@ from wesher.cli.troubleshooting.status import read_guests_file
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import UserError
 from wesher.common.wording.advice import adapt_commands
-from wesher.launcher.sandbox.egress import delete_table_after_agent
+from wesher.launcher.firewall.removal import remove_firewall
 from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root
 
 
@@ -49,7 +49,7 @@ def leave(daemon: Daemon) -> None:
     was_enabled = next_boot.disable_service()
     was_blocked = unblock_as_root(daemon.interface)
     next_boot.forget_addresses()
-    delete_table_after_agent(daemon.interface, daemon.settings.recall("confined-uid") or "")
+    remove_firewall(daemon.interface, daemon.settings.recall("confined-uid") or "")
     about_guests = _dismiss_guests(daemon.interface)
 
     has_undone_anything = was_enabled or was_blocked

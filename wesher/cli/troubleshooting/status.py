@@ -293,6 +293,7 @@ def _find_host_problems(interface: str) -> list[str]:
     from wesher.admin.diagnosis.host.boot import find_blocking_failure  # noqa: PLC0415 - would slow down every other status
     from wesher.admin.diagnosis.host.disks import find_read_only_disk  # noqa: PLC0415
     from wesher.admin.diagnosis.host.egress import find_lost_egress_table  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.guard import find_gap_in_guard  # noqa: PLC0415
     from wesher.admin.diagnosis.host.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
     from wesher.launcher.name_removals import find_repeated_removals  # noqa: PLC0415
@@ -305,7 +306,13 @@ def _find_host_problems(interface: str) -> list[str]:
     problems += _find_damaged_retirements(service)
     problems += _find_guest_problems()
     problems += map(str, find_diverted_subnets(interface))
-    for find_faults in (find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals):
+    for find_faults in (
+        find_saved_access_rules,
+        find_blocking_failure,
+        find_gap_in_guard,
+        find_lost_egress_table,
+        find_repeated_removals,
+    ):
         problems += map(str, find_faults(interface))
     return problems
 
@@ -353,6 +360,7 @@ def check_health(daemon: Daemon) -> HealthReport:
     """Return the findings of `status --check`. This tests the tunnels, which may take seconds."""
     from wesher.admin.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
     from wesher.admin.diagnosis.host.conntrack import find_full_table  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.guard import find_unguarded_routes  # noqa: PLC0415
     from wesher.admin.diagnosis.host.ingress_rules import find_unforwarded_guests, read_configured_ingress  # noqa: PLC0415
     from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
     from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
@@ -384,6 +392,7 @@ def check_health(daemon: Daemon) -> HealthReport:
         problems.append(str(Fault.ACCEPTS_UNSIGNED()))
 
     problems += find_host_problems()
+    problems += map(str, find_unguarded_routes(daemon.settings, [str(route.subnet) for route in status.routes]))
     if has_swarm():
         problems += map(str, find_swarm_conflict(status.node.gossip_addr.port))
     problems += map(str, find_stale_mounts(status, list_containers()))

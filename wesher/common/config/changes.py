@@ -153,7 +153,7 @@ def _remove_items(option: Option, old: str, unwanted: str) -> str:
 
 def _is_item_named(option: Option, item: str, word: str) -> bool:
     """Return whether `word` stands for this item of a list. For a route, its subnet is enough."""
-    if option.name in ("routes", "accept-routes", "inside"):
+    if option.name in ("routes", "accept-routes", "inside", "forward-from"):
         with suppress(ValueError):
             return parse_subnet(item.partition("=")[0]) == parse_subnet(word)
     return item == word

@@ -493,7 +493,7 @@ def _parse_accepted_route(text: str) -> AcceptedSubnet:
     return AcceptedSubnet(parse_subnet(network), gateways)
 
 
-def parse_inside(text: str) -> tuple[Network, ...]:
+def parse_subnets(text: str) -> tuple[Network, ...]:
     """Parse a list of subnets. Raises ValueError if one is invalid, or if there are too many."""
     subnets = tuple(dict.fromkeys(parse_subnet(part.strip()) for part in text.split(",")))
     if len(subnets) > MAX_ACCEPTED_ROUTES:
@@ -671,9 +671,12 @@ PINNED_OPTIONS: Final = (
     Option("accept-routes", "NET,...", "", parse_accepted_routes, OptionGroup.SUBNETS,
         "Route these subnets through the nodes that advertise them. Each must exactly match a subnet in a gateway's "
         "--routes."),
-    Option("inside", "NET,...", "", parse_inside, OptionGroup.SUBNETS,
+    Option("inside", "NET,...", "", parse_subnets, OptionGroup.SUBNETS,
         "This host is inside these subnets of --accept-routes, or parts of them, so reach them directly and "
         "unencrypted. Not for a laptop, which can't tell its home from a hotel."),
+    Option("forward-from", "NET,...", "", parse_subnets, OptionGroup.SUBNETS,
+        "Let the hosts in these local networks connect into the mesh through this node, under its address and with "
+        "its access, as for site-to-site."),
     OWNER_OPTION,
     Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
         "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports or "

@@ -30,6 +30,7 @@ HELPER_ONLY_OPTIONS: Final = (
     "inside",
     "allow",
     "guests",
+    "forward-from",
     KEY_DIR_OPTION.name,
     WIREGUARD_OPTION.name,
 )
@@ -86,6 +87,7 @@ class StartOptions:
     no_etc_hosts: bool = False
     accept_routes: tuple[AcceptedSubnet, ...] = ()
     inside: tuple[Network, ...] = ()
+    forward_from: tuple[Network, ...] = ()
     owner: tuple[bytes, ...] = ()
     allow: tuple[AccessRule, ...] = ()
     guests: tuple[GuestAddress, ...] = ()
@@ -204,6 +206,7 @@ def _check_routed_subnets(options: StartOptions) -> None:
     --accept-routes contains --address."""
     accepted_networks = [subnet.network for subnet in options.accept_routes]
     check_subnets("accept-routes", accepted_networks, options.overlay_net)
+    check_subnets("forward-from", options.forward_from, options.overlay_net)
 
     destinations = [rule.destination for rule in options.allow if rule.destination]
     check_subnets("allow", destinations, options.overlay_net)

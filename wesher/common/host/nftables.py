@@ -11,10 +11,12 @@ the few messages that the helper sends too.
 
 from __future__ import annotations
 
+import errno
 import os
+import re
 import socket
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from enum import IntEnum, IntFlag
 from typing import Final, NamedTuple
@@ -24,12 +26,14 @@ from privhelper.addressing import Address, Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
 from wesher.common.host.files import read_text
 from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.programs import find_program, run_program
 
 # Messages
 _NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08
 _GETCHAIN, _DELCHAIN = 0xA04, 0xA05
 _NEWSET, _GETSET, _DELSET, _NEWSETELEM = 0xA09, 0xA0A, 0xA0B, 0xA0C
 _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
+_NFPROTO_BRIDGE: Final = b"\7"  # its first byte
 
 # Attributes of messages
 _TABLE_FLAGS = 2
@@ -61,14 +65,16 @@ _DROP, _ACCEPT, _GOTO, _RETURN = 0, 1, -4, -5
 _SET_INTERVAL, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x10, 0x20
 _SET_ELEM_INTERVAL_END = 1
 _DYNSET_OP_UPDATE = 1
-_META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 3, 6, 7, 10
-_META_NFPROTO, _META_L4PROTO, _META_IIFGROUP = 15, 16, 21
-_CT_KEY_STATE, _CT_KEY_DIRECTION, _CT_KEY_LABELS, _CT_KEY_SRC_IP, _CT_KEY_SRC_IP6 = 0, 1, 13, 19, 21
-_FIB_RESULT_OIFNAME, _FIB_RESULT_ADDRTYPE = 2, 3
+_META_PROTOCOL, _META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 1, 3, 6, 7, 10
+_META_NFPROTO, _META_L4PROTO, _META_PKTTYPE, _META_IIFGROUP, _META_IIFKIND = 15, 16, 19, 21, 26
+_CT_KEY_STATE, _CT_KEY_DIRECTION, _CT_KEY_STATUS, _CT_KEY_LABELS = 0, 1, 2, 13
+_CT_KEY_SRC_IP, _CT_KEY_SRC_IP6 = 19, 21
+_FIB_RESULT_OIF, _FIB_RESULT_OIFNAME, _FIB_RESULT_ADDRTYPE = 1, 2, 3
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 
 _RTN_UNICAST, _RTN_LOCAL = 1, 2  # <linux/rtnetlink.h>
 _IFNAMSIZ: Final = 16
+_ETHERTYPES: Final = {4: 0x0800, 6: 0x86DD}
 
 _ADDRESS_TYPES: Final = {4: 7, 6: 8}
 """ipv4_addr and ipv6_addr. The kernel only stores a set's type, so that nft can print the elements."""
@@ -89,6 +95,7 @@ class TableFlag(IntFlag):
 class Hook(IntEnum):
     PREROUTING = 0
     INPUT = 1
+    FORWARD = 2
     OUTPUT = 3
     POSTROUTING = 4
 
@@ -106,6 +113,13 @@ class State(IntFlag):
     ESTABLISHED = 2
     RELATED = 4
     NEW = 8
+
+
+class Status(IntFlag):
+    """What has been done to a tracked connection."""
+
+    SNAT = 16
+    DNAT = 32
 
 
 class Direction(IntEnum):
@@ -128,6 +142,7 @@ class Chain(NamedTuple):
     rules: Sequence[bytes]
     hook: Hook | None = None
     priority: int = 0
+    type: str = "filter"
 
 
 # --- Asking the kernel
@@ -176,6 +191,27 @@ def delete_if_present(table: str, owner: socket.socket | None = None) -> None:
                 commit(netfilter if owner is None else Netlink(owner), [delete_table(table)])
 
 
+def has_table_flags(flags: TableFlag) -> bool:
+    """Return whether the kernel knows these flags, by trying them. Raises OSError if it refuses any table."""
+    table = f"wesher-probe-{os.getpid()}"
+    try:
+        with open_netfilter() as netfilter:
+            commit(netfilter, [add_table(table, flags), delete_table(table)])
+    except OSError as error:
+        if error.errno in (errno.EOPNOTSUPP, errno.EINVAL):
+            return False
+        raise
+    return True
+
+
+def can_own_tables() -> bool:
+    """Return whether a socket can own a table, which takes Linux 5.12, without harm to a saved ruleset. Before 0.9.9,
+    nft lists such a table with a syntax error. Raises OSError."""
+    if find_program("nft") is not None and re.search(r" v0\.([0-8]\.|9\.[0-8]\b)", run_program("nft", "-v").stdout):
+        return False
+    return has_table_flags(TableFlag.OWNER)
+
+
 def _is_loaded() -> bool:
     """Return whether nftables is loaded as a module, or seems to be built into the kernel."""
     protocols = {line.split()[1] for line in read_text("/proc/net/netlink").splitlines()}
@@ -188,6 +224,39 @@ def _is_loaded() -> bool:
 # --- Changes, for `commit`
 
 
+def replace_table(
+    table: str, flags: TableFlag, chains: Sequence[Chain], sets: Iterable[Change] = ()
+) -> Iterator[Change]:
+    """Yield the changes that create a table, or replace it. `sets` are the changes that add its sets."""
+    # Deleting a table that doesn't exist would fail, so it is added first.
+    yield add_table(table, flags)
+    yield delete_table(table)
+    yield add_table(table, flags)
+
+    yield from sets
+    for chain in chains:
+        yield add_chain(table, chain.name, chain.hook, chain.priority, chain.type)
+    for chain in chains:
+        for rule in chain.rules:
+            yield add_rule(table, chain.name, rule)
+
+
+def add_twins(chains: Sequence[Chain]) -> list[Chain]:
+    """Return the chains, preceded by a *twin* for each whose name ends in a space. That makes a saved copy harmless.
+
+    An administrator who saves the ruleset and loads it later gets a copy of our table, which must not enforce outdated
+    rules. A twin is an unused chain that has the same name without the space, and accepts everything. nft drops the
+    space when it saves a ruleset, so in the copy, the two chains are merged, and the twin's `accept` comes first.
+    """
+    twins = [Chain(chain.name.rstrip(), [accept()]) for chain in chains if chain.name.endswith(" ")]
+    return [*twins, *chains]
+
+
+def move_to_bridge_family(changes: Iterable[Change]) -> list[Change]:
+    """Return the same changes for a table of the family `bridge`. Otherwise all tables are of the family `inet`."""
+    return [change._replace(body=_NFPROTO_BRIDGE + change.body[1:]) for change in changes]
+
+
 def add_table(table: str, flags: TableFlag) -> Change:
     return Change(_NEWTABLE, encode_table(table) + _number(_TABLE_FLAGS, flags), CREATE)
 
@@ -196,12 +265,12 @@ def delete_table(table: str) -> Change:
     return Change(DELETE_TABLE, encode_table(table))
 
 
-def add_chain(table: str, chain: str, hook: Hook | None = None, priority: int = 0) -> Change:
+def add_chain(table: str, chain: str, hook: Hook | None = None, priority: int = 0, kind: str = "filter") -> Change:
     """Add a chain. Without a `hook`, it only sees the packets that another one sends there."""
     body = encode_table(table) + encode_text(_CHAIN_NAME, chain)
     if hook is not None:
         body += nested(_CHAIN_HOOK, _number(_HOOK_HOOKNUM, hook), _number(_HOOK_PRIORITY, priority))
-        body += encode_text(_CHAIN_TYPE, "filter")
+        body += encode_text(_CHAIN_TYPE, kind)
     return Change(_NEWCHAIN, body, CREATE)
 
 
@@ -312,6 +381,11 @@ def match_input_group(group: int) -> bytes:
     return _match_meta(_META_IIFGROUP, struct.pack("=I", group))
 
 
+def match_input_kind(kind: str) -> bytes:
+    """meta iifkind KIND, which never matches a physical interface"""
+    return _match_meta(_META_IIFKIND, _encode_name(kind))
+
+
 def match_output(interface: str, comparison: Comparison = Comparison.EQUAL) -> bytes:
     """oifname NAME"""
     return _match_meta(_META_OIFNAME, _encode_name(interface), comparison)
@@ -322,6 +396,12 @@ def match_user(uid: int) -> bytes:
     return _match_meta(_META_SKUID, struct.pack("=I", uid))
 
 
+def match_mark(bits: int) -> bytes:
+    """meta mark & BITS == BITS"""
+    packed = struct.pack("=I", bits)
+    return _load_meta(_META_MARK) + _mask(packed) + compare(packed)
+
+
 def match_without_mark(bits: int) -> bytes:
     """meta mark & BITS != BITS"""
     return _load_meta(_META_MARK) + _lack_bits(struct.pack("=I", bits))
@@ -330,6 +410,26 @@ def match_without_mark(bits: int) -> bytes:
 def match_family(net: Network) -> bytes:
     """meta nfproto ipv4, which must come before an address is loaded"""
     return _match_meta(_META_NFPROTO, bytes([socket.AF_INET if net.version == 4 else socket.AF_INET6]))
+
+
+def match_ethertype(net: Network) -> bytes:
+    """meta protocol ip, which takes the place of `match_family` in the family `bridge`"""
+    return _match_meta(_META_PROTOCOL, _ETHERTYPES[net.version].to_bytes(2))
+
+
+def match_for_other_host() -> bytes:
+    """meta pkttype other"""
+    return _match_meta(_META_PKTTYPE, bytes([socket.PACKET_OTHERHOST]))
+
+
+def match_source(net: Network) -> bytes:
+    """ip saddr NET"""
+    return match_family(net) + load_source(net) + compare_network(net)
+
+
+def match_destination(net: Network) -> bytes:
+    """ip daddr NET"""
+    return match_family(net) + load_destination(net) + compare_network(net)
 
 
 def match_protocol(protocol: int) -> bytes:
@@ -380,6 +480,17 @@ def match_local_route(key: RouteKey) -> bytes:
 def match_route_through(key: RouteKey, interface: str, comparison: Comparison = Comparison.EQUAL) -> bytes:
     """fib KEY oifname NAME"""
     return _load_route(key, _FIB_RESULT_OIFNAME) + compare(_encode_name(interface), comparison)
+
+
+def match_route_exists(key: RouteKey, *, exists: bool) -> bytes:
+    """fib KEY oif != 0, or == 0. There is no such route to this host's own addresses, or to a blocked one."""
+    return _load_route(key, _FIB_RESULT_OIF) + compare(bytes(4), Comparison.NOT_EQUAL if exists else Comparison.EQUAL)
+
+
+def match_status(status: Status, *, is_set: bool) -> bytes:
+    """ct status & STATUS != 0, or == 0"""
+    masked = _load_tracked(_CT_KEY_STATUS) + _mask(struct.pack("=I", status))
+    return masked + compare(bytes(4), Comparison.NOT_EQUAL if is_set else Comparison.EQUAL)
 
 
 def match_state(state: State) -> bytes:

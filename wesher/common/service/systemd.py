@@ -39,6 +39,7 @@ _FILE_ONLY_OPTIONS: Final = {
     "accept-routes": "blocking at boot",
     "inside": "blocking at boot",
     "routes": "forwarding",
+    "forward-from": "forwarding",
 }
 """The options that other units need too, and what for."""
 

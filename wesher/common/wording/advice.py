@@ -7,6 +7,7 @@ A fix in faults.py can also have steps in square brackets, which `Setup.expand_s
 by hand, as a systemd service or in containers:
 
     [start], [restart]    start or restart wesher
+    [restart-helper]      restart the helper too, even if its settings are the same
     [wireguard-go]        start wireguard-go
     [--mtu 1340]          set this option
     [--routes +NET]       add to this list
@@ -39,6 +40,11 @@ _STEPS: Final = {
     "restart": _Wordings(
         "restart wesher",
         "run `sudo systemctl restart {unit}`",
+        "restart wesher's containers",
+    ),
+    "restart-helper": _Wordings(
+        "restart wesher",
+        "run `sudo systemctl restart wesher-privhelper{instance}`",
         "restart wesher's containers",
     ),
     "wireguard-go": _Wordings(

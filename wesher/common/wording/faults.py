@@ -534,6 +534,17 @@ class Fault(Enum):
     SAVED_ACCESS_RULES = (
         "{path} contains a copy of the access rules, which blocks newer nodes after a firewall reload",
         "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")
+    GUARD_REFUSED = (
+        "the kernel refuses wesher's nftables rules ({reason}), so nothing keeps other hosts from the overlay address, "
+        "or the agent from this host's local services",
+        "boot a kernel that has the modules nf_tables and nft_fib_inet, or load them and [restart-helper]")
+    GUARD_GONE = "the nftables rules that keep other hosts from the overlay address are gone", "[restart-helper]"
+    GUARD_INTERRUPTED = (
+        "a firewall reload has removed wesher's nftables rules for a moment, in which other hosts could reach the "
+        "overlay address",
+        "upgrade to Linux 5.12 and nft 0.9.9, or have your firewall flush only its own tables; then [restart-helper]")
+    ROUTE_NOT_GUARDED = ("this node advertises {network}, but its helper doesn't let the other nodes through to it",
+        "give the helper's environment the agent's routes, then [restart]")
     AGENT_NOT_CONFINED = (
         "the nftables table that keeps the agent from this host's local services is gone, as after a firewall reload",
         "[restart]")

@@ -27,9 +27,7 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 import socket
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -37,20 +35,15 @@ from ipaddress import ip_address, ip_network
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import Final
 
-from privhelper.access import commit
 from privhelper.addressing import Network
-from privhelper.netlink import Change, Netlink, connect
+from privhelper.netlink import Change
 from privhelper.rules import LOOPBACK, MIN_NAT_PORT
 from wesher.common.config.destinations import Destination
 from wesher.common.config.options import DISCARD_PORT, DNS_PORT
 from wesher.common.dns.files import read_upstreams
 from wesher.common.host import nftables as nft
-from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.common.host.nftables import Chain, Comparison, Hook, TableFlag
-from wesher.common.host.processes import has_processes
-from wesher.common.host.programs import find_program, run_program
+from wesher.common.host.nftables import Chain, Comparison, Hook
 from wesher.common.host.users import Credentials, act_as
-from wesher.common.output import messages
 
 METADATA_SERVICES: Final = (
     ip_network("169.254.0.0/16"),  # most clouds
@@ -72,15 +65,12 @@ _MARK: Final = 1 << 27
 _CALLERS_TIMEOUT_MS: Final = 300_000  # a node behind NAT sends a keepalive every 25 s
 _FAMILIES: Final = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 
-_EXIT_TIMEOUT_S: Final = 2.0
-_POLL_INTERVAL_S: Final = 0.05
-
 _LAST_PORT: Final = 65535
 _TCP_SYN, _TCP_ACK = 2, 16
 _WIREGUARD_TYPE: Final = (8, 4)  # the offset from the UDP header, and the length
 _WIREGUARD_RESPONSE, _WIREGUARD_DATA = 0x02000000, 0x04000000
 
-# nft saves names without quotes, so in a saved ruleset these lose their trailing space (see `_list_chains`).
+# nft saves names without quotes, so in a saved ruleset these lose their trailing space (see `nft.add_twins`).
 _JUDGE_CHAIN, _REFUSE_CHAIN = "judge ", "refuse "
 _PERMIT_CHAIN: Final = "permit"
 
@@ -102,82 +92,6 @@ class Egress:
     def other_destinations(self) -> Sequence[Destination]:
         """The destinations besides the cluster port."""
         return self.destinations[1:]
-
-
-def name_table(name: str) -> str:
-    """Return the name of the table for an interface or a unit. Its trailing space has the same purpose as in
-    wireguard/access_names.py."""
-    safe_name = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
-    return f"wesher-egress/{safe_name} "
-
-
-def load_owned_table(egress: Egress, owner: socket.socket, table: str) -> bool:
-    """Load a table that no other program can change or flush, and that lasts as long as the netlink socket `owner`.
-    Return False if that takes a newer kernel than this one (5.12), or a newer nft."""
-    with suppress(OSError):
-        if _can_save_owned_tables():
-            commit(Netlink(owner), _list_changes(egress, table, TableFlag.OWNER))
-            delete_table(egress.interface)
-            return True
-    return False
-
-
-def _can_save_owned_tables() -> bool:
-    """Return whether the installed nft, if any, can save a ruleset that has an owned table. Before 0.9.9, it lists such
-    a table with a syntax error, which would keep the saved ruleset from loading."""
-    if find_program("nft") is None:
-        return True
-    version = run_program("nft", "-v").stdout
-    return not re.search(r" v0\.([0-8]\.|9\.[0-8]\b)", version)
-
-
-def load_table(egress: Egress) -> bool:
-    """Load a table that stays until it is deleted. Return False after a warning if the kernel refuses it."""
-    table = name_table(egress.interface)
-    nft.delete_if_present(table.rstrip())  # a copy from a saved ruleset
-    try:
-        with nft.open_netfilter() as netfilter:
-            commit(netfilter, _list_changes(egress, table, TableFlag(0)))
-    except OSError as error:
-        _warn_of_refusal(error)
-        return False
-    return True
-
-
-def open_owner() -> socket.socket | None:
-    """Return a socket for `load_owned_table`, or None after a warning."""
-    try:
-        return connect(NETLINK_NETFILTER)
-    except OSError as error:
-        _warn_of_refusal(error)
-        return None
-
-
-def delete_table(interface: str) -> None:
-    """Delete the table of `load_table`, and any copy of it from a saved ruleset."""
-    nft.delete_if_present(name_table(interface))
-    nft.delete_if_present(name_table(interface).rstrip())
-
-
-def delete_table_after_agent(interface: str, uid_text: str) -> None:
-    """Wait briefly for the agent's user to have no processes left, and then delete the table of `load_table`. If that
-    user keeps running something, the table stays, because a hostile agent may only pretend to leave.
-
-    `uid_text` is the agent's uid, or empty if a service manager has stopped the agent.
-    """
-    deadline = time.monotonic() + _EXIT_TIMEOUT_S
-    while uid_text.isdigit() and has_processes(int(uid_text)):
-        if time.monotonic() > deadline:
-            return
-        time.sleep(_POLL_INTERVAL_S)
-    delete_table(interface)
-
-
-def _warn_of_refusal(error: OSError) -> None:
-    messages.warn(
-        f"nothing keeps the agent from this host's local services, because the kernel refuses its nftables rules "
-        f"({error.strerror}); it needs the modules nf_tables and nft_fib_inet"
-    )
 
 
 def is_confined(uid: int) -> bool | None:
@@ -204,42 +118,19 @@ def is_confined(uid: int) -> bool | None:
     return False
 
 
-def _list_changes(egress: Egress, table: str, flags: TableFlag) -> Iterator[Change]:
-    """Yield the changes that create the table, or replace it."""
-    chains = _list_chains(egress)
-
-    # Deleting a table that doesn't exist would fail, so it is added first.
-    yield nft.add_table(table, flags)
-    yield nft.delete_table(table)
-    yield nft.add_table(table, flags)
-
+def add_sets(table: str) -> Iterator[Change]:
+    """Yield the changes that add the sets which the chains need."""
     for set_id, family in enumerate(_FAMILIES):
         yield nft.add_endpoint_set(table, _name_callers(family), family, set_id, _CALLERS_TIMEOUT_MS)
-    for chain in chains:
-        yield nft.add_chain(table, chain.name, chain.hook, chain.priority)
-    for chain in chains:
-        for rule in chain.rules:
-            yield nft.add_rule(table, chain.name, rule)
 
 
-def _list_chains(egress: Egress) -> list[Chain]:
-    """Return the table's chains, with their rules.
-
-    The administrator may save the ruleset and load it later. That creates a copy of this table, which must not enforce
-    outdated ports. Two things make the copy harmless:
-    - The names of _JUDGE_CHAIN and _REFUSE_CHAIN end in a space, which nft drops when it saves a ruleset.
-    - Each of the two has a *twin*: an unused chain that has the same name without the space, and accepts everything.
-    In the copy, a chain and its twin have the same name and are merged. The twin's `accept` comes first, so the real
-    rules are never reached.
-    """
+def list_chains(egress: Egress) -> list[Chain]:
+    """Return the table's chains, with their rules."""
     is_agent = nft.match_user(egress.uid)
     tcp_and_udp = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
     go_to_judge = [conditions + nft.go_to(_JUDGE_CHAIN) for conditions in tcp_and_udp]
     go_to_refuse = [conditions + nft.go_to(_REFUSE_CHAIN) for conditions in tcp_and_udp]
-    return [
-        # The twins.
-        Chain(_JUDGE_CHAIN.rstrip(), [nft.accept()]),
-        Chain(_REFUSE_CHAIN.rstrip(), [nft.accept()]),
+    chains = [
         # The chains that rules go to.
         Chain(_PERMIT_CHAIN, [nft.change_mark(_MARK, is_set=True)]),
         Chain(_JUDGE_CHAIN, list(_list_verdicts(egress))),
@@ -250,6 +141,7 @@ def _list_chains(egress: Egress) -> list[Chain]:
         Chain("remove_mark", [is_agent + nft.change_mark(_MARK, is_set=False)], Hook.OUTPUT, _PRIORITY + 2),
         Chain("note_callers", list(_list_caller_rules(egress)), Hook.INPUT, _PRIORITY),
     ]
+    return nft.add_twins(chains)
 
 
 def _list_verdicts(egress: Egress) -> Iterator[bytes]:
@@ -280,14 +172,14 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
         yield _match_udp_port(port) + permit
     for destination in (*local_destinations, *_list_resolvers()):
         yield _match_destination(destination) + permit
-    yield _match_network(loopback) + is_udp + _match_caller(loopback) + permit
+    yield nft.match_destination(loopback) + is_udp + _match_caller(loopback) + permit
 
     # Refuse the rest of this host, broadcasts and metadata services. This host is matched by interface, because with
     # IP_PKTINFO the agent can send to any address through loopback.
     yield nft.match_output("lo") + refuse
     yield nft.match_unless_unicast() + refuse
     for network in METADATA_SERVICES:
-        yield _match_network(network) + refuse
+        yield nft.match_destination(network) + refuse
 
     # Permit UDP to callers on other hosts.
     for family in _FAMILIES:
@@ -344,7 +236,7 @@ def _record_carrier(egress: Egress) -> bytes:
     """Return the rule that records a carrier as a caller. A carrier takes WireGuard's packets to a relay over TCP, and
     talks to WireGuard on loopback from one of the agent's own sockets."""
     loopback = ip_network(LOOPBACK)
-    return _match_udp_port(egress.wireguard_port) + _match_network(loopback) + _record_caller(loopback)
+    return _match_udp_port(egress.wireguard_port) + nft.match_destination(loopback) + _record_caller(loopback)
 
 
 def _record_caller(family: Network) -> bytes:
@@ -370,14 +262,10 @@ def _match_destination(destination: Destination) -> bytes:
     port, address, is_health_check = destination
     conditions = b""
     if address is not None:
-        conditions += _match_network(ip_network(address.packed))
+        conditions += nft.match_destination(ip_network(address.packed))
     if is_health_check or address is None:
         conditions += nft.match_protocol(IPPROTO_TCP)
     return conditions + nft.match_field(nft.DESTINATION_PORT, port)
-
-
-def _match_network(network: Network) -> bytes:
-    return nft.match_family(network) + nft.load_destination(network) + nft.compare_network(network)
 
 
 def _match_caller(family: Network) -> bytes:

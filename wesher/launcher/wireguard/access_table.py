@@ -13,15 +13,8 @@
 A server's packets into a tunnel go through the same rules with their ends swapped, so that a stream stops when its
 client loses its rights. Flows that this side has started aren't filtered.
 
-Linux accepts a packet for any of its addresses on any interface, so a neighbour could simply go around the tunnels:
-
-    any other packet that is                                              is
-    for this host, with the source address of a peer                      dropped
-    from the network of another node's guests                             dropped
-    for the overlay address, from this host, its guests or containers     accepted (trusted_links.py)
-    for the overlay address, as a reply                                   accepted
-    for the overlay address otherwise                                     dropped
-    anything else                                                         left to the host's own firewall
+The guard (firewall/guard.py) keeps other hosts from going around the tunnels. This table adds that only containers and
+virtual machines whose interface has a trusted name reach the overlay address (trusted_links.py), apart from replies.
 
 The guests of --guests have sets of their own, which are filled here and which the helper knows nothing of. WireGuard
 vouches for their addresses, because it takes an accepted subnet's packets only from its gateway. This node's own guests
@@ -29,46 +22,39 @@ don't come through a tunnel, so gateway/rules.py filters them instead.
 
 The table belongs to one netlink socket, so `nft flush ruleset` leaves it alone. It must also outlive the helper, as the
 tunnels do. For that, systemd keeps the socket in its file descriptor store, and from Linux 6.9 on, the kernel keeps the
-table even without its socket. With neither, the start is refused.
+table even without its socket. With neither, the start is refused. SELinux may keep systemd from taking the
+socket, so only one that it is known to have counts.
 
 tests/contract/access_table.nft has a sample of the result, as nft lists it.
 """
 
 from __future__ import annotations
 
-import errno
-import os
 import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import replace
-from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
-from privhelper.addressing import MAX_ATTEMPT, Address, Network
+from privhelper.addressing import Address, Network
 from privhelper.netlink import Change, Netlink, connect
 from privhelper.options import AccessRule, Pinned
-from privhelper.rtnetlink import read_addresses, read_links
-from privhelper.rules import covers, own_address
-from privhelper.service_manager import ServiceManager
+from privhelper.rules import covers
 from wesher.common.access.rules import Ports, merge_ports
 from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
 from wesher.common.config.options import DISCARD_PORT, join_ports
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
+from wesher.launcher.firewall.guard import list_own_addresses
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
 
-STORED_FD_NAME: Final = "access"
-
 _PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated
 _LATE_PRIORITY: Final = 300  # after a container's answer has been given the published port again
-_EARLY_PRIORITY: Final = -450  # before a packet can leave a fragment behind, or change a tracked connection
 
 _OWN_ADDRESS_CHAIN: Final = "to_overlay_address"
 
@@ -112,20 +98,13 @@ _ANSWERS: Final = _Leg(
 
 
 def open_access_table(
-    pinned: Pinned,
-    cluster_port: int,
-    stored: socket.socket | None,
-    *,
-    has_successor: bool,
-    guests: Sequence[GuestAddress] = (),
+    pinned: Pinned, cluster_port: int, stored: socket.socket | None, guests: Sequence[GuestAddress] = ()
 ) -> socket.socket | None:
     """Write the table, and return the socket that owns it. Without --allow, remove what an earlier run has left, and
     return None. Raises LaunchError.
 
-    `stored` is the previous helper's socket, if the service manager has kept it, and is then reused. `has_successor`
-    means that the service manager will start another helper after this one.
+    `stored` is the socket that the service manager keeps for the next helper, if it does. That one is then used.
     """
-    manager = ServiceManager(os.environ)
     table = name_table(pinned.interface)
     # Our table's name ends in a space, which nft drops when an operator saves the ruleset. If they load that ruleset
     # later, the kernel gets a second table, with our old rules and a name without the space.
@@ -134,17 +113,11 @@ def open_access_table(
 
     if not pinned.allow:
         nft.delete_if_present(table, stored)
-        if stored is not None:
-            manager.send(f"FDSTOREREMOVE=1\nFDNAME={STORED_FD_NAME}")
         return None
 
-    will_manager_keep_socket = has_successor and "NOTIFY_SOCKET" in os.environ
-    flags = choose_table_flags(has_store=will_manager_keep_socket)
+    flags = choose_table_flags(has_store=stored is not None)
     try:
         owner = stored or connect(NETLINK_NETFILTER)
-        if will_manager_keep_socket and stored is None:
-            manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
-
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         for changes in untracked_flows.list_server_batches(table, flags):
             commit(Netlink(owner), changes)
@@ -165,24 +138,17 @@ def empty_sets(owner: socket.socket, pinned: Pinned) -> None:
 def choose_table_flags(*, has_store: bool) -> TableFlag:
     """Return the flags that make a table outlive the helper on this kernel, by trying them. Raises LaunchError if none
     do. `has_store` means that systemd will keep the table's socket open, so the kernel needn't keep the table."""
-    table = f"wesher-probe-{os.getpid()}"
-    candidates = [TableFlag.OWNER | TableFlag.PERSIST]
-    if has_store:
-        candidates.append(TableFlag.OWNER)
-
-    for flags in candidates:
-        try:
-            with nft.open_netfilter() as netfilter:
-                commit(netfilter, [nft.add_table(table, flags), nft.delete_table(table)])
-        except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                raise _make_nftables_error(error) from None
-        else:
-            return flags
+    try:
+        if nft.has_table_flags(TableFlag.OWNER | TableFlag.PERSIST):
+            return TableFlag.OWNER | TableFlag.PERSIST
+        if has_store and nft.has_table_flags(TableFlag.OWNER):
+            return TableFlag.OWNER
+    except OSError as error:
+        raise _make_nftables_error(error) from None
 
     raise LaunchError(
-        "--allow needs nftables in Linux 6.9, or in Linux 5.12 with wesher's systemd units, because its rules would "
-        "otherwise vanish in a crash; upgrade the kernel, or run wesher as a service"
+        "--allow needs nftables in Linux 6.9, or in Linux 5.12 with a systemd that keeps wesher's netfilter socket, "
+        "which SELinux may forbid; its rules would otherwise vanish in a crash, so upgrade the kernel"
     )
 
 
@@ -267,7 +233,6 @@ def _list_chains(
         Chain("from_tunnels", incoming_rules, Hook.PREROUTING, _PRIORITY),
         Chain("to_tunnels", labelling_rules, Hook.POSTROUTING, _PRIORITY),
         Chain("answers", outgoing_rules, Hook.POSTROUTING, _LATE_PRIORITY),
-        Chain("forged_sources", _drop_forged_sources(pinned, guest_nets), Hook.PREROUTING, _EARLY_PRIORITY),
         Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
         Chain(_OWN_ADDRESS_CHAIN, list(_list_own_address_rules(pinned))),
     ]
@@ -432,39 +397,13 @@ def _name_port_set(ports: Ports) -> str:
     return "ports_" + join_ports(ports).replace("+", "_")
 
 
-def _match_source(net: Network) -> bytes:
-    return nft.match_family(net) + nft.load_source(net) + nft.compare_network(net)
-
-
-def _drop_forged_sources(pinned: Pinned, guest_nets: Sequence[Network]) -> list[bytes]:
-    """Return reverse path filters for the addresses of peers and guests. The route decides, because their networks may
-    overlap a local one."""
-    is_outside = nft.match_input(pinned.interface, Comparison.NOT_EQUAL)
-    is_tunnelled = nft.match_route_through(RouteKey.SOURCE, pinned.interface)
-    as_peer = _match_source(pinned.overlay_net) + is_tunnelled + nft.match_local_route(RouteKey.DESTINATION)
-
-    rules = [is_outside + as_peer + nft.count_and_drop()]
-    for net in guest_nets:
-        rules.append(is_outside + _match_source(net) + is_tunnelled + nft.count_and_drop())
-    return rules
-
-
 def _list_outside_rules(pinned: Pinned) -> list[bytes]:
     """Return the rules that pick out the packets for the overlay address that didn't come through a tunnel."""
     rules = [nft.match_input(name) + nft.accept() for name in (pinned.interface, "lo")]
-    for address in _list_own_addresses(pinned):
+    for address in list_own_addresses(pinned):
         is_for_address = nft.load_destination(address) + nft.compare(address.network_address.packed)
         rules.append(nft.match_family(address) + is_for_address + nft.go_to(_OWN_ADDRESS_CHAIN))
     return rules
-
-
-def _list_own_addresses(pinned: Pinned) -> list[Network]:
-    """Return every address that the node can move to, and the one that it may still have from other settings."""
-    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        tunnels = {link.index for link in read_links(routing) if link.name == pinned.interface}
-        present = {address.local for address in read_addresses(routing) if address.index in tunnels}
-    possible = {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}
-    return sorted(map(ip_network, present | possible), key=str)
 
 
 def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:

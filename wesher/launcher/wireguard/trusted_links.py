@@ -1,8 +1,9 @@
-"""The interfaces besides the tunnels from which a node with access rules can be reached at its overlay address.
+"""The interfaces and bridge ports that lead to this host's own guests, containers and virtual machines.
 
-They lead to its guests, containers and virtual machines, and come and go while the rules stay. Their kind says nothing,
-because a LAN can be behind a bridge or a veth too, so they are known by their names. Any other interface is kept out,
-including one that appears later, such as another VPN's.
+The guard (firewall/guard.py) lets their packets into the mesh, and keeps all others out. They come and go while the
+rules stay, so the kernel has to recognise them. A bridge's port is judged by its kind. Any other interface is known by
+its name, because a LAN can be behind a veth too. On a node with access rules, a bridge also needs such a name to reach
+the overlay address.
 """
 
 from __future__ import annotations
@@ -27,8 +28,15 @@ TRUSTED_PREFIXES: Final = (
     *("docker", *_DOCKER_PREFIXES),
     *("podman", "cni", "veth"),  # Podman, nerdctl, Flannel and the standard CNI plugins
     *("cali", "cilium_host", "kube-bridge", "eni", "gke", "azv"),  # other networks for pods
+    *("antrea-gw", "ovn-k8s-mp", "ovn0"),  # and those that use Open vSwitch
     *("lxc", "lxdbr", "incusbr", "virbr", "ve-", "vz-"),  # Cilium and LXC, LXD, Incus, libvirt and systemd-nspawn
 )
+
+TRUSTED_PORT_KINDS: Final = ("veth", "tun")
+"""The kinds of bridge port to which containers and virtual machines are attached."""
+
+OUTSIDE_PORT_PREFIXES: Final = ("eth", "en", "host0", "zt")
+"""Ports of those kinds that lead to other hosts: the uplink of a system container, and ZeroTier."""
 
 
 def is_lookalike(interface: str) -> bool:

@@ -1,0 +1,1 @@
+"""The nftables rules that every node has, and how they are made to last."""

@@ -1,0 +1,171 @@
+"""Load a node's firewall so that it survives both a firewall reload and the end of wesher's processes.
+
+The firewall is the guard (guard.py) and, unless wesher-egress.service loads that, the agent's egress table
+(sandbox/egress.py). No single nftables table survives both events, so there are two copies:
+
+    copy        survives                  ends
+    owned       `nft flush ruleset`       with the netlink socket that owns it; this takes Linux 5.12
+    lasting     a crash or a stop         with a flush, or with `wesher leave`
+
+systemd keeps the owning socket, also across restarts. Without systemd, or if it won't take the socket, the keeper does
+(keeper.py), which also restores the lasting copy after a flush. The helper never gets the socket, unless it needs one
+for access rules anyway.
+
+The flag `persist` would make one copy do. But a ruleset that is saved with such a table can fail to load, and leave the
+host without its own firewall.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from privhelper.access import commit
+from privhelper.netlink import Change, Netlink, connect
+from privhelper.sandbox import NET_ADMIN
+from privhelper.service_manager import ServiceManager
+from wesher.common.host import nftables as nft
+from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.common.host.nftables import TableFlag
+from wesher.common.host.programs import BASE_ENVIRONMENT
+from wesher.common.host.syscalls import make_memfd
+from wesher.common.host.users import Credentials
+from wesher.common.output import messages
+from wesher.common.wording.faults import Fault
+from wesher.launcher.firewall import guard as guard_rules
+from wesher.launcher.firewall import keeper
+from wesher.launcher.firewall.guard import Guard
+from wesher.launcher.firewall.names import RESTORED_CHAIN, name_lasting_table, name_owned_table
+from wesher.launcher.sandbox import egress as egress_rules
+from wesher.launcher.sandbox.egress import Egress
+from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.prepare import prepare_sandbox
+from wesher.launcher.sandbox.profiles import HELPER_PROFILE
+from wesher.launcher.sockets import store_socket
+from wesher.launcher.spawn import LaunchError, block_signals, open_dev_null, spawn
+
+STORED_FD_NAME: Final = "access"  # the same socket owns the table of the access rules
+
+
+@dataclass(frozen=True, slots=True)
+class Firewall:
+    """What `load_firewall` has achieved."""
+
+    stored: socket.socket | None = None  # the netfilter socket that systemd is known to keep
+    lifeline: int | None = None  # a file descriptor that the helper must hold open, to keep the keeper running
+    table: str = ""  # the copy that must exist while the helper runs
+    egress: Egress | None = None  # what the agent is confined to
+    failure: str = ""  # why there is no firewall
+
+
+def load_firewall(
+    guard: Guard,
+    egress: Egress | None,
+    helper: Credentials,
+    sandbox_mode: str,
+    *,
+    manager: ServiceManager | None = None,
+    stored: socket.socket | None = None,
+) -> Firewall:
+    """Load both copies, and see to it that the owning socket stays open.
+
+    `manager` is the service manager, if it will start another helper after this one, and `stored` is the socket that it
+    has kept from the last. If the kernel refuses the rules, this warns, or with access rules raises LaunchError. It
+    raises NoSandbox if the keeper's sandbox can't be built.
+    """
+    interface = guard.pinned.interface
+    lasting_table = name_lasting_table(interface)
+    try:
+        owner = stored or connect(NETLINK_NETFILTER)
+        netfilter = Netlink(owner)
+        has_bridge_table = _load_lasting_copy(netfilter, guard, egress)
+
+        owned_table = ""
+        if nft.can_own_tables():
+            # The name is unique, because the last keeper may still own a table for a moment.
+            owned_table = name_owned_table(interface, netfilter.port)
+            changes = _list_changes(guard, egress, owned_table, TableFlag.OWNER, has_bridge_table=has_bridge_table)
+            commit(netfilter, changes)
+    except OSError as error:
+        fault = Fault.GUARD_REFUSED(reason=error.strerror)
+        if guard.pinned.allow:
+            raise LaunchError(str(fault)) from None
+        messages.warn(str(fault))
+        return Firewall(failure=str(error.strerror))
+
+    if stored is None and manager is not None and store_socket(manager, owner, STORED_FD_NAME):
+        stored = owner
+
+    lifeline = None
+    if stored is None or not owned_table:
+        restoration = list(_list_changes(guard, egress, lasting_table, TableFlag(0), has_bridge_table=has_bridge_table))
+        if not owned_table:  # then a flush opens a gap, of which `status --check` has to know
+            restoration.append(nft.add_chain(lasting_table, RESTORED_CHAIN))
+        lifeline = _start_keeper(lasting_table, restoration, owner, helper, sandbox_mode)
+    return Firewall(stored, lifeline, owned_table or lasting_table, egress)
+
+
+def _load_lasting_copy(netfilter: Netlink, guard: Guard, egress: Egress | None) -> bool:
+    """Load the lasting copy, and return whether the kernel has accepted its bridge table. Raises OSError."""
+    table = name_lasting_table(guard.pinned.interface)
+    nft.delete_if_present(table.rstrip())  # a copy from a saved ruleset
+    try:
+        commit(netfilter, _list_changes(guard, egress, table, TableFlag(0), has_bridge_table=True))
+    except OSError:
+        commit(netfilter, _list_changes(guard, egress, table, TableFlag(0), has_bridge_table=False))
+        return False
+    return True
+
+
+def _list_changes(
+    guard: Guard, egress: Egress | None, table: str, flags: TableFlag, *, has_bridge_table: bool
+) -> Iterator[Change]:
+    """Yield the changes that create or replace one copy: a table in the family `inet`, and its namesake in `bridge`."""
+    own_addresses = guard_rules.list_own_addresses(guard.pinned)
+    chains = guard_rules.list_chains(guard, own_addresses, has_bridge_table=has_bridge_table)
+    if egress is None:
+        yield from nft.replace_table(table, flags, chains)
+    else:
+        chains += egress_rules.list_chains(egress)
+        yield from nft.replace_table(table, flags, chains, egress_rules.add_sets(table))
+
+    if has_bridge_table:
+        bridge_chains = guard_rules.list_bridge_chains(guard, own_addresses)
+        yield from nft.move_to_bridge_family(nft.replace_table(table, flags, bridge_chains))
+
+
+def _start_keeper(
+    table: str, restoration: list[Change], owner: socket.socket, user: Credentials, sandbox_mode: str
+) -> int:
+    """Start the keeper, and return the file descriptor whose closing makes it exit."""
+    prepared = prepare_sandbox(sandbox_mode, HELPER_PROFILE, Grants())
+    configuration = {
+        "table": table,
+        "changes": [(change.kind, change.body.hex(), change.flags) for change in restoration],
+        "sandbox": asdict(prepared.to_sandbox(keeper.FIRST_SANDBOX_FD)),
+    }
+
+    def before_exec() -> None:
+        os.setsid()
+        block_signals()  # permanently: it must not exit before the helper
+        user.assume([NET_ADMIN])
+
+    reader, lifeline = os.pipe()
+    fds = [
+        reader,
+        open_dev_null(),
+        open_dev_null(),
+        make_memfd("wesher-keeper", json.dumps(configuration).encode("ascii")),
+        connect(NETLINK_NETFILTER).detach(),
+        connect(NETLINK_NETFILTER, NFTABLES_GROUP).detach(),
+        *prepared.list_fds(),
+    ]
+    spawn([sys.executable, "-I", "-m", keeper.__name__], BASE_ENVIRONMENT, [*fds, owner.fileno()], before_exec)
+    for fd in fds:
+        os.close(fd)
+    return lifeline
