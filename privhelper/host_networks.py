@@ -475,8 +475,12 @@ class Host:
         return self._surroundings
 
     def read_own_routes(self) -> OwnRoutes:
-        resolvers = read_resolvers(self.resolv_conf, self.resolvers)
-        return find_own_routes(self._read(), self.pinned, self.link, resolvers)
+        host = self._read()
+        likely_resolvers = list(self.resolvers)
+        for route in host.routes:
+            if route.protocol == rt.PROTOCOL_DHCP:
+                likely_resolvers += route.gateways
+        return find_own_routes(host, self.pinned, self.link, read_resolvers(self.resolv_conf, likely_resolvers))
 
     def judge_route(self, endpoint: Address) -> PeerVerdict:
         """Return ACCEPTED unless the kernel would deliver WireGuard's packets for `endpoint` to this host, or into our

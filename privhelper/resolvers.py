@@ -25,8 +25,9 @@ def parse_resolv_conf(resolv_conf: str) -> list[Address]:
     return resolvers
 
 
-def read_resolvers(fd: int | None, at_start: Collection[Address]) -> Collection[Address] | None:
-    """Return the servers that the host asks now, given RESOLV_CONF as `fd`, and those that the launcher has found.
+def read_resolvers(fd: int | None, likely: Collection[Address]) -> Collection[Address] | None:
+    """Return the servers that the host asks now, given RESOLV_CONF as `fd`. With systemd-resolved, those are taken to
+    be the `likely` ones. It ties its UDP queries to the link of a lease's server, so any others still get those.
 
     Return None if there is no telling: a local cache chooses them, or the file was replaced, and we can open no other.
     """
@@ -38,8 +39,8 @@ def read_resolvers(fd: int | None, at_start: Collection[Address]) -> Collection[
     except OSError:
         return None
 
-    if _RESOLVED_STUB in listed:  # systemd-resolved binds to the link for a lease's servers, which need no exemption
-        return at_start
+    if _RESOLVED_STUB in listed:
+        return likely
     if is_replaced or any(resolver.is_loopback for resolver in listed):
         return None
     return listed

@@ -1212,6 +1212,22 @@ def test_another_mesh_keeps_its_nodes_inside_an_accepted_network(
     assert ("wgother", NAME) == (get_outgoing_link(other_net[2]), get_outgoing_link(rest[2]))
 
 
+def test_a_known_node_keeps_its_address_against_a_host_route_that_came_while_no_helper_ran(
+    link: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+) -> None:
+    own_address, peer, *_ = overlay[1]
+    repair(link, own_address, [peer])
+    link.route([])
+    machine.ip(*LAN, f"route prepend {peer} dev lan proto dhcp")
+
+    later = make_link(netlink, index, overlay[0])
+    later.check()
+    assert get_outgoing_link(peer) is None
+    assert not is_local_address(later.host.surroundings(), peer, is_blocked=peer in later.blocked)
+    later.route([peer])
+    assert NAME == get_outgoing_link(peer)
+
+
 def test_an_infinite_lease_is_not_a_network_that_the_administrator_has_configured(
     netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:

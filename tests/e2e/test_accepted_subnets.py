@@ -26,8 +26,8 @@ def routes(node: Node, kind: str = "") -> set[str]:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
-def test_an_accepted_network_is_open_again_only_after_a_stop(layout: Layout, lab: Lab) -> None:
-    """After a crash, it leads nowhere. The next start closes its own networks before it opens the others."""
+def test_an_accepted_network_is_blocked_until_it_is_no_longer_accepted(layout: Layout, lab: Lab) -> None:
+    """After a crash or a stop, it leads nowhere. The next start closes its own networks before it opens the others."""
     node = lab.nodes[0]
     running = layout.start(node, "--accept-routes", f"{FIRST},{INSIDE}")
     until(lambda: status(node), 20, "the node is up")
@@ -43,7 +43,7 @@ def test_an_accepted_network_is_open_again_only_after_a_stop(layout: Layout, lab
 
     running.signal(signal.SIGTERM)
     running.wait(20)
-    assert routes(node) == set()
+    assert routes(node) == routes(node, "unreachable") == {SECOND, INSIDE}
 
 
 def test_leave_opens_the_networks(lab: Lab) -> None:
@@ -60,11 +60,10 @@ def test_leave_opens_the_networks(lab: Lab) -> None:
 
 
 def test_leave_also_removes_the_route_into_a_wider_local_network(lab: Lab) -> None:
-    """The helper doesn't, if it was killed or systemd has stopped it."""
     node = lab.nodes[0]
     node.inside.ip("address add 172.20.0.9/16 dev eth0")
     running = LAYOUTS["launched"].start(node, "--accept-routes", FIRST)
-    until(lambda: routes(node, f"{FIRST} dev eth0"), 20, "the subnet is reached directly")
+    until(lambda: routes(node, f"{FIRST} dev eth0"), 20, "the neighbours can be answered")
     running.kill()
     until(lambda: not running.alive(), 10, "all processes are gone")
     node.wesher("leave")
