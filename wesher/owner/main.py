@@ -124,7 +124,7 @@ _open: Final = click.option(
     metavar="NODE",
     multiple=True,
     shell_complete=_complete_node,
-    help="Agree that every node can reach every port of NODE. --yes never implies this.",
+    help="Agree that every node and guest can reach every port of NODE. --yes never implies this.",
 )
 _allow_drift: Final = click.option(
     "--allow-drift",
@@ -606,6 +606,7 @@ def guest() -> None:
 )
 @click.option("--no-apply", "is_file_only", is_flag=True, help="Only write the file, for your CI to apply.")
 @_yes
+@_open
 @click.pass_obj
 def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
     """Put a device into the file, apply that, and show its QR code.

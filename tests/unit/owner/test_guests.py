@@ -494,7 +494,7 @@ def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
         (SERVES, f'{SERVES}\nallow = ["@bob:445"]', False),
         (f'{ACCEPTS}\nallow = ["@bob:445"]', SERVES, False),
         (ACCEPTS, f'{SERVES}\nallow = ["@bob:445"]', True),
-        (ACCEPTS, "", True),
+        (ACCEPTS, "", False),
     ],
     ids=[
         "no right",
@@ -505,7 +505,7 @@ def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
         "a right at a gateway that the hub does not use",
         "a right only on the hub",
         "a right at the gateway",
-        "a gateway that was set up by hand",
+        "a gateway that the file lacks",
     ],
 )
 def test_a_guest_routes_a_subnet_only_if_it_may_have_a_right_there(

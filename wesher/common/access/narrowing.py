@@ -16,7 +16,7 @@ from privhelper.rules import matches_name
 from wesher.common.access.policy import allows_all, list_gains
 from wesher.common.access.rules import Rules, intersect_ports
 from wesher.common.config.changes import SETTABLE
-from wesher.common.config.guests import select_guest_nets
+from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NO_RULES, NOBODY, describe_value
 
 _ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes")
@@ -81,8 +81,17 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
     changes = _make_removal(present, "guests", guests)
     changes |= _make_removal(present, "routes", routes)
     changes |= _make_removal(present, "accept-routes", accepted)
-    changes |= _narrow_rules(_read(present, "allow"), _read(wanted, "allow"), routes)
+    wanted_rules = _read(wanted, "allow") or _read(present, "allow")
+    dropped_guests = [guest for guest in _read(present, "guests") if guest not in wanted_guests]
+    changes |= _narrow_rules(_read(present, "allow"), _strike_guests(wanted_rules, dropped_guests), routes)
     return changes
+
+
+def _strike_guests(rules: Rules, guests: Sequence[GuestAddress]) -> Rules:
+    """Return the rules without these guests' names. Once a name is no guest's, it would admit a node of that name."""
+    if not rules:
+        return rules
+    return [rule for rule in leave_out_guests(rules, guests) if rule.pattern] or [NOBODY]
 
 
 def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[Any]) -> dict[str, str]:

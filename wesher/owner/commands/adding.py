@@ -246,10 +246,13 @@ class Adding:
         return True
 
     def _confirm_missing_rules(self, new_hosts: Collection[str]) -> None:
-        """Raise CommandError if the file's access rules leave out a new host, unless the user wants it wide open."""
+        """Raise CommandError if the file's access rules leave out a new host, unless the user wants it wide open.
+        Likewise if the file has no rules at all, but guests."""
         hosts_without_rules = [name for name in new_hosts if self.file.overlooks(name)]
         problem = "the file has access rules, but none for"  # the names follow
         effects.confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
+        if self.file.inventory.guests and not self.file.has_rules:
+            effects.confirm_opening_to_guests(list(new_hosts), self.choices.may_open, yes=self.choices.yes)
 
     def _install(self, bare_hosts: Sequence[str], nodes: Collection[str]) -> None:
         """Install wesher from the release or, without one, from the node that --installer-from names."""

@@ -9,7 +9,7 @@ from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.common.access import policy
 from wesher.common.access.policy import describe_target, list_gains, parse_rules
-from wesher.common.access.rules import Rules
+from wesher.common.access.rules import Rules, is_wide_open
 from wesher.common.config.changes import Change, list_changes
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import NOBODY, describe_value
@@ -80,11 +80,17 @@ class Update(NamedTuple):
     def turns_filtering_off(self) -> bool:
         return policy.turns_filtering_off(self.old.rules, self.new.rules)
 
+    @property
+    def opens_to_guests(self) -> bool:
+        """Whether a node that leaves every port open gets its first guests."""
+        return bool(self.new.guests) and not self.old.guests and is_wide_open(self.new.rules)
+
     def to_json(self, file: MeshFile, names: Collection[str]) -> dict[str, object]:
         return {
             "changes": [{"setting": option.name, "old": old, "new": new} for option, old, new in self.changes],
             "effects": [effect.strip() for effect in list_effects(self, file, names)],
             "turns_filtering_off": self.turns_filtering_off,
+            "opens_to_guests": self.opens_to_guests,
         }
 
 
@@ -349,7 +355,14 @@ def _describe_change(change: Change, inventory: Inventory) -> _SettingRow:
     return _SettingRow(change.option.name, old, new)
 
 
-def confirm_opening(names: Sequence[str], consented: Collection[str], problem: str, *, yes: bool) -> None:
+def confirm_opening_to_guests(names: Sequence[str], consented: Collection[str], *, yes: bool) -> None:
+    """Like `confirm_opening`, for nodes without a filter that get their first guests."""
+    confirm_opening(names, consented, "no access rules keep guests from", yes=yes, who="every guest, now and later,")
+
+
+def confirm_opening(
+    names: Sequence[str], consented: Collection[str], problem: str, *, yes: bool, who: str = "every node"
+) -> None:
     """Raise CommandError unless the user agrees to these nodes having no filter. The `consented` ones were passed to
     --open. --yes is no consent here: it only means not to ask."""
     unconfirmed = [name for name in names if name not in consented]
@@ -360,5 +373,5 @@ def confirm_opening(names: Sequence[str], consented: Collection[str], problem: s
     if yes or not terminal.has_terminal():
         options = " ".join(f"--open {name}" for name in unconfirmed)
         raise CommandError(f"nothing was changed, because {problem} {listed}; if you want that, pass {options}")
-    question = f"Let every node reach every port of {listed}?"
+    question = f"Let {who} reach every port of {listed}?"
     terminal.confirm(question, f"WARNING: {problem} {listed}.", no="nothing was changed")

@@ -35,6 +35,7 @@ from wesher.owner.commands.turns import choose_turn, list_redundant_groups
 from wesher.owner.guests.changes import ServingPlan, make_request
 from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import drop_guest_nets
+from wesher.owner.guests.subnets import describe_unrouted_subnets
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session, check_mesh
@@ -184,7 +185,7 @@ class Rollout:
 
     def _show_warnings(self, plans: Mapping[str, NodePlan], names_and_tokens: Sequence[str]) -> None:
         """Warn of likely mistakes in the file, and quote the nodes' own warnings and their closed ports."""
-        for doubt in dict.fromkeys(self.file.list_doubts(names_and_tokens)):
+        for doubt in dict.fromkeys((*self.file.list_doubts(names_and_tokens), *describe_unrouted_subnets(self.file))):
             terminal.warn(doubt)
         for name, plan in plans.items():
             terminal.quote(name, plan.answer.warnings)
@@ -390,7 +391,10 @@ class Rollout:
         to apply just the parts of the file that take access away.
         """
         opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
-        self._add_obstacle_to_opening(opened, may_open, yes=yes)
+        opened_to_guests = [
+            name for name, plan in self.plans.items() if plan.update.opens_to_guests and name not in opened
+        ]
+        self._add_obstacle_to_opening(opened, opened_to_guests, may_open, yes=yes)
         if self.obstacles:
             self._offer_fallback_and_raise(CommandError(self.obstacles[0]), yes=yes)
 
@@ -401,22 +405,25 @@ class Rollout:
 
         # Turning off a node's filtering takes a separate consent: --open, or the answer to a question of its own.
         effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
+        effects.confirm_opening_to_guests(opened_to_guests, may_open, yes=yes)
         return opened
 
-    def _add_obstacle_to_opening(self, opened: Sequence[str], may_open: Collection[str], *, yes: bool) -> None:
-        """Add an obstacle if the plan turns off the filtering of the `opened` nodes, and the user can't agree to that:
-        because the command is only about guests, or because --open is missing and no question will be asked."""
+    def _add_obstacle_to_opening(
+        self, opened: Sequence[str], opened_to_guests: Sequence[str], may_open: Collection[str], *, yes: bool
+    ) -> None:
+        """Add an obstacle if the plan turns off the filtering of the `opened` nodes, or lets the first guests into
+        nodes without any, and the user can't agree to that: because a command about guests would turn off filtering, or
+        because --open is missing and no question will be asked."""
         if opened and self._is_guest_edit:
             self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
             return
 
-        unconfirmed = [name for name in opened if name not in may_open]
+        unconfirmed = [name for name in (*opened, *opened_to_guests) if name not in may_open]
         if unconfirmed and (yes or not terminal.has_terminal()):
             terminal.say(*self.describe())
+            effect = "turn off the filtering of" if unconfirmed[0] in opened else "let guests reach every port of"
             option = " ".join(f"--open {name}" for name in unconfirmed)
-            self.obstacles.append(
-                f"this would turn off the filtering of {', '.join(unconfirmed)}; if you want that, pass {option}"
-            )
+            self.obstacles.append(f"this would {effect} {', '.join(unconfirmed)}; if you want that, pass {option}")
 
     def _offer_fallback_and_raise(self, error: CommandError, *, yes: bool) -> NoReturn:
         """Offer to apply just the parts of the file that take access away, if this rollout `may_fall_back`.

@@ -33,6 +33,21 @@ def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHis
     yield from list_key_conflicts(file.inventory, facts, history)
     for node, report in facts.items():
         yield from _list_route_conflicts(file, node, report, history)
+        yield from _list_inheritances(file, node, facts)
+
+
+def _list_inheritances(file: MeshFile, node: str, facts: Mapping[str, Facts]) -> Iterator[str]:
+    """Yield an error for each guest that the `node` is to forget, if a rule for it would then admit a member of the
+    same name, which the file doesn't list."""
+    for guest in Settings(dict(facts[node].settings)).parse_if_valid("guests") or ():
+        if guest.name in file.inventory.guests or file.inventory.find_node(guest.name):
+            continue
+        is_named = any(guest.name in rule.names for rule in file.select_rules(node))
+        if is_named and _is_nodes_name(guest.name, facts):
+            yield (
+                f"the node {guest.name} would get the rights that the guest of that name had on {node}; take the name "
+                "out of the rules, or give that node a section with ssh = false"
+            )
 
 
 def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:

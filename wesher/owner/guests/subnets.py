@@ -27,8 +27,8 @@ def list_reach(file: MeshFile, node: str) -> tuple[Network, ...]:
 def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, ...]]:
     """Return the networks that each of the node's guests should send through its tunnel, by the guest's name.
 
-    They are the whole overlay net, and the subnets in which the guest has any right. Routing another would gain the
-    device nothing, and cut it off from a home network with the same addresses.
+    They are the whole overlay net, and the subnets in which the file gives the guest any right. Routing another would
+    cut the device off from a home network with the same addresses, and expose a gateway that the file doesn't describe.
     """
     overlay_net, *subnets = list_reach(file, node)
     routes = {name: [overlay_net] for name in file.inventory.list_guests_of(node)}
@@ -36,13 +36,9 @@ def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, .
 
     for subnet in subnets:
         rules = _list_subnet_rules(file, node, subnet)
-        if rules is None:  # the gateway isn't in the file, so we don't know its rules, and it may admit any guest
-            entitled = guests
-        elif not rules:  # no rule opens the subnet, but `list_admitted` would read an empty list as "allow all"
-            entitled = []
-        else:
-            entitled = list_admitted(rules, guests)
-        for guest in entitled:
+        if not rules:  # nothing opens the subnet, but `list_admitted` would read an empty list as "allow all"
+            continue
+        for guest in list_admitted(rules, guests):
             routes[guest.name].append(subnet)
     return {name: tuple(networks) for name, networks in routes.items()}
 
@@ -57,23 +53,25 @@ def describe_new_subnets(
         if was_routed:
             continue
         rules = _list_subnet_rules(file, file.inventory.guests[guest].via, subnet)
-        if rules is None:
-            yield f"whatever the gateway of {subnet} allows"
-        else:
-            targets = [describe_target(rule) for rule in rules if matches(rule.names, guest)]
-            yield from dict.fromkeys(targets)  # without repetitions
+        targets = [describe_target(rule) for rule in rules if matches(rule.names, guest)]
+        yield from dict.fromkeys(targets)  # without repetitions
 
 
-def _list_subnet_rules(file: MeshFile, via: str, subnet: Network) -> list[AccessRule] | None:
-    """Return the rules by which the gateways of `subnet` let the guests of the node `via` into it.
+def describe_unrouted_subnets(file: MeshFile) -> Iterator[str]:
+    """Yield a warning for each subnet that a serving node accepts, but for which the file has no gateway."""
+    for via in file.inventory.guest_nets:
+        for subnet in list_reach(file, via)[1:]:
+            if file.inventory.list_guests_of(via) and not _list_gateways(file, via, subnet):
+                yield (
+                    f"the guests of {via} cannot reach {subnet}, because the file has no gateway for it; if there is "
+                    f'one, add routes = ["{subnet}"] and its rules to that node\'s section'
+                )
 
-    Return None if the file has no gateway for it, as when that node's routes have been set by hand.
-    """
-    gateways = _list_gateways(file, via, subnet)
-    if not gateways:
-        return None
+
+def _list_subnet_rules(file: MeshFile, via: str, subnet: Network) -> list[AccessRule]:
+    """Return the rules by which the file's gateways of `subnet` let the guests of the node `via` into it."""
     rules: list[AccessRule] = []
-    for gateway in gateways:
+    for gateway in _list_gateways(file, via, subnet):
         rules += restrict_to_subnet(file.select_rules(gateway), subnet)
     return rules
 
@@ -82,9 +80,13 @@ def _list_gateways(file: MeshFile, via: str, subnet: Network) -> list[str]:
     """Return the names and patterns of the nodes through which the guests of `via` would enter `subnet`."""
     if subnet in _list_advertised(file, via):  # the node then asks no other gateway
         return [via]
+
+    # A removed node's name may linger in a group. Its rules have gone with its section, so it would look wide open.
+    titles = {section.title.lower() for section in file.sections}
     gateways = []
     for pattern in file.patterns:
-        if any(subnet.overlaps(advertised) for advertised in _list_advertised(file, pattern)):
+        is_described = pattern.endswith("*") or pattern in titles
+        if is_described and any(subnet.overlaps(advertised) for advertised in _list_advertised(file, pattern)):
             gateways.append(pattern)
     return gateways
 

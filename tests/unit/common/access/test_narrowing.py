@@ -73,8 +73,10 @@ def test_a_guest_only_stays_under_its_name_and_address_and_its_network_goes_with
     guests: str, routes: str, expected: dict[str, str]
 ) -> None:
     changes = narrow(GUESTS, GUESTS | {"WESHER_GUESTS": guests, "WESHER_ACCEPT_ROUTES": routes})
-    assert changes == expected
     assert only_closes(GUESTS, GUESTS | changes)
+    rules = changes.pop("WESHER_ALLOW", GUESTS["WESHER_ALLOW"])
+    assert changes == expected
+    assert ("anna" in rules) == ("anna" in expected["WESHER_GUESTS"]), "a node called anna must not take over"
 
 
 def test_a_dropped_subnet_takes_its_rules_with_it_and_never_turns_filtering_off() -> None:

@@ -134,6 +134,32 @@ class HideBehindGuest:
         file["@tidy"] = {"members": [INSTANCE], "allow": [self.rule]}
 
 
+@dataclass(frozen=True)
+class DeleteItem:
+    """Delete a rule, a route or a group's member, if it is there. The last rule leaves `allow = []`."""
+
+    section: str
+    key: str
+    item: str
+
+    def apply(self, file: Tables) -> None:
+        items = file.get(self.section, {}).get(self.key) or ()
+        if self.item in items:
+            items.remove(self.item)
+            if not items and self.key not in ("allow", "members"):
+                del file[self.section][self.key]
+
+
+@dataclass(frozen=True)
+class StopRouting:
+    """Have the gateway no longer advertise its subnet."""
+
+    def apply(self, file: Tables) -> None:
+        DeleteItem(GATEWAY, "allow", f"@bob:{OFFICE}:5432").apply(file)
+        DeleteItem(GATEWAY, "allow", f"@bob:{OFFICE}:443").apply(file)
+        DeleteItem(GATEWAY, "routes", OFFICE).apply(file)
+
+
 class Edit(Protocol):
     def apply(self, file: Tables) -> None: ...
 
@@ -152,6 +178,16 @@ _KEYS: Final = (
     ("db*", "no-direct", False),
     ("@bob", "members", ["bob-phone"]),
 )
+
+REMOVALS: Final[tuple[Edit, ...]] = (
+    StopRouting(),
+    StopServing(),
+    *(DeleteGuest(name) for name in GUEST_NAMES[:2]),
+    *(DeleteItem(section, "allow", rule) for section, rule in _FIRST_RULES),
+    DeleteItem(HUB, "accept-routes", OFFICE),
+    DeleteItem("@bob", "members", "bob-*"),
+)
+"""The edits that only take something away."""
 
 new_expiries: Final = st.builds(SetExpiry, st.sampled_from(GUEST_NAMES[:2]), st.sampled_from([1, 0, 2, None]))
 

@@ -351,6 +351,14 @@ class Team:
             unexpired += [served for served in node.list_served() if served.device.key not in expired]
         return meaning.list_actual_rights(running, unexpired)
 
+    def list_grants(self) -> set[object]:
+        """Return the rights in force, and the networks to which each guest's hub forwards it. Those count even while no
+        gateway is known, because one that the file doesn't describe may appear."""
+        grants: set[object] = set(self.list_rights())
+        for served in self.list_tunnels():
+            grants.update((served.device.key, network) for network in served.reach)
+        return grants
+
     def read_expiries(self) -> dict[str, dict[str, float]]:
         """Return for each node when its guests expire, by their keys."""
         return {name: node.read_expiries() for name, node in self.world.nodes.items()}

@@ -26,11 +26,13 @@ from tests.unit.owner.model.edits import (
     GUEST_NAMES,
     GUEST_NET,
     INSTANCE,
+    REMOVALS,
     DeleteGuest,
     Edit,
     MoveGuests,
     StopServing,
     ToggleKey,
+    ToggleRule,
     edits,
     merge,
     new_expiries,
@@ -89,6 +91,7 @@ class Promises(RuleBasedStateMachine):
         self.team = team
         self.rights_seen: set[Right] = set()
         self.expiries_seen: list[tuple[str, dict[str, float]]] = []  # each with its node
+        self.grants_seen: set[object] = set()
         self.has_rebuilt = False
 
     @property
@@ -405,6 +408,15 @@ class Promises(RuleBasedStateMachine):
             self.apply(person, changes, None, None, cuts_off=False)
         self._edit(person, [wrong_unit])
 
+    @rule(person=owners, removals=st.lists(st.sampled_from(REMOVALS), min_size=1, max_size=2), mishap=mishaps)
+    def take_away(self, person: str, removals: Sequence[Edit], mishap: Mishap | None) -> None:
+        """If the file was in force, deleting things from it gives nobody more, whether or not `apply` succeeds."""
+        if not self._plan(person) or any(node.trouble for node in self.world.nodes.values()):
+            return
+        before = self.team.list_grants()
+        self.apply(person, removals, mishap, None, cuts_off=False)
+        assert not (self.grants_seen | self.team.list_grants()) - before
+
     @precondition(lambda self: not self.world.stolen)
     @rule(person=owners, name=st.sampled_from(["web1", HUB, GATEWAY]), agrees=st.booleans(), mishap=mishaps)
     def revoke_node(self, person: str, name: str, agrees: bool, mishap: Mishap | None) -> None:
@@ -431,6 +443,7 @@ class Promises(RuleBasedStateMachine):
         """Check what holds after every request."""
         world, team = self.world, self.team
         self.rights_seen |= team.list_rights()
+        self.grants_seen |= team.list_grants()
         self.expiries_seen += team.read_expiries().items()
         for name, node in world.nodes.items():
             if node.link_key != world.link_keys.get(name, ""):
@@ -479,6 +492,7 @@ class Promises(RuleBasedStateMachine):
         before = team.list_rights()
         way_in = {name for name in HOSTS if team.has_path(person, name) and name in list_logins(file)}
         self.rights_seen = set()
+        self.grants_seen = set()
         expiries_before = team.read_expiries()
         self.expiries_seen = []
         if key := meaning.find_hub_key(file):
@@ -693,3 +707,34 @@ def test_a_node_refuses_work_that_belongs_to_another_unit(history: Promises, kin
 
     done = hub.run(["wesher", "rpc", "--unit", "wesher@main"], encode(request))
     assert "wesher.service" in decode(done.output, Refusal).text
+
+
+@pytest.mark.parametrize("removal", REMOVALS, ids=repr)
+def test_no_removal_gives_anybody_more_in_a_mesh_whose_guests_use_a_subnet(history: Promises, removal: Edit) -> None:
+    _route_bob_to_office(history)
+    history.take_away("anna", [removal], None)
+
+
+@pytest.mark.parametrize("section", [GATEWAY, "@gateways"])
+def test_nor_does_removing_the_only_gateway(history: Promises, section: str) -> None:
+    team = history.team
+    _route_bob_to_office(history)
+    file = team.read("anna")
+    file["@gateways"] = {"members": [GATEWAY]}
+    file[section]["routes"] = file[GATEWAY].pop("routes")
+    del file["*"], file["db*"], file["ci-*"]  # so that no rules are left for the gateway's name
+    team.write("anna", file)
+    team.succeed("anna", "apply --yes")
+
+    before = team.list_grants()
+    team.succeed("anna", f"remove {GATEWAY} --yes")
+    assert "gains" not in team.run("anna", "plan").out
+    team.run("anna", "apply --yes")
+    assert not team.list_grants() - before
+
+
+def _route_bob_to_office(history: Promises) -> None:
+    """Have the hub accept the office's subnet, in which only Bob has a right."""
+    changes = [ToggleKey(HUB, "accept-routes", [OFFICE]), ToggleRule("*", "anna-*:22"), ToggleRule(HUB, "anna-*:22")]
+    history.apply("anna", [*changes, ToggleRule(GATEWAY, "anna-mac:5432")], None, None, cuts_off=False)
+    history.team.succeed("anna", "plan")

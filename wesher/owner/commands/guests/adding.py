@@ -10,7 +10,7 @@ import os
 import secrets
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -41,7 +41,7 @@ from wesher.common.wire.endpoint import is_private
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.comparison import list_updates
-from wesher.owner.commands.effects import describe_changes
+from wesher.owner.commands.effects import Update, confirm_opening_to_guests, describe_changes
 from wesher.owner.commands.guests.endpoints import verify_endpoints
 from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.invitations import find_public_address
@@ -82,6 +82,7 @@ class NewGuest:
     public_key: bytes | None
     output: str
     is_file_only: bool
+    may_open: Sequence[str]
 
 
 def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
@@ -196,7 +197,7 @@ class _Addition:
         rollout = self.rollout
         via = self._entry.via
         rollout.prepare()
-        opened_nodes = rollout.confirm(may_open=(), yes=yes)
+        opened_nodes = rollout.confirm(self.new.may_open, yes=yes)
         with noting(f"{self.new.name} is not in {self.project.path} yet. Run the same command again."):
             rollout.carry_out(opened_nodes)
             rollout.session.require([via], "stopped")
@@ -254,6 +255,13 @@ class _Addition:
         changes = describe_changes(updates, self._file, nodes)
         question = f"Add {self.new.name} to {self.project.path}?"
         terminal.confirm(question, *changes, is_given=yes, no="nothing was changed")
+
+        opened = []
+        for name, node in facts.items():
+            settings = dict(node.settings)
+            if Update.between(settings, settings | self._file.select(name)).opens_to_guests:
+                opened.append(name)
+        confirm_opening_to_guests(opened, self.new.may_open, yes=yes)
 
     def _check_is_applicable(self, facts: Mapping[str, Facts]) -> None:
         """Raise CommandError if `apply` would refuse the file. If the node lacks programs, merely say so."""
