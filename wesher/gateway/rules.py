@@ -8,6 +8,7 @@
                Before all that, it drops whatever an expired guest sends.
     access_N   Applies the access rules of a mesh to the guests, by their names. `arriving` sends it all their packets
                but DNS queries and those for the exit or for a tunnel, whose far end has rules of its own.
+    public     Limits what guests reach through the exit at the other nodes' public addresses.
     queries    Limits the rate of each guest's DNS queries.
     naming     Redirects the guests' DNS queries to their name server.
     returning  Completes the translation of this node's public address that `arriving` has begun, see `_list_web_rules`.
@@ -25,12 +26,14 @@ about what a node or guest sends, because their users can modify their software.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
+from wesher.common.access.exit_filter import ExitFilter
+from wesher.common.access.rules import ALL_TRAFFIC, Ports
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.gateway.guests import Guest, select_rules
 
@@ -105,6 +108,7 @@ class Forwarding:
     guests_address   this host's address on that link, which is only known if a guest may use the name server
     guests_net       the network of that link
     guests_mesh      the interface of the mesh whose file has claimed that link, if any
+    exit_filter      what the guests reach through the exit at the other nodes' public addresses
     """
 
     overlays: Sequence[Overlay] = ()
@@ -113,6 +117,7 @@ class Forwarding:
     guests_address: Address | None = None
     guests_net: Network | None = None
     guests_mesh: str = ""
+    exit_filter: ExitFilter = field(default_factory=ExitFilter)
 
     @property
     def guest_overlays(self) -> list[Overlay]:
@@ -206,9 +211,11 @@ def get_family(version: int) -> str:
 
 
 def _list_jump_targets(family: str, forwarding: Forwarding) -> Iterator[_Chain]:
-    """Yield the chains to which `arriving` jumps: `access_N` and `queries`."""
+    """Yield the chains to which `arriving` jumps: `access_N`, `public` and `queries`."""
     for name, access_rules in _name_access_chains(forwarding).items():
         yield _Chain(name, _list_access_rules(family, forwarding.guests, access_rules))
+    if _has_exit_filter(forwarding):
+        yield _Chain("public", _list_exit_filter_rules(forwarding))
     if _match_queries(family, forwarding):
         limits = [f"{family} saddr {guest.address} {_QUERY_LIMIT} drop" for guest in forwarding.guests]
         yield _Chain("queries", limits)
@@ -365,7 +372,8 @@ def _list_guest_rules(
     """Yield the rules that decide which destinations each guest may reach.
 
     They apply in this order:
-    1. Accept packets for the Internet from guests that have an *exit*, which means Internet access.
+    1. Accept packets for the Internet from guests that have an *exit*, which means Internet access, unless the
+       exit's filter drops them.
     2. Apply the access rules, except to packets for a tunnel, whose far end has rules of its own.
     3. Accept packets for this node's website from guests that have an exit.
     4. Drop packets for anything outside the guest's *reach*, the networks that it may use.
@@ -373,8 +381,11 @@ def _list_guest_rules(
     """
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
+    if _has_exit_filter(forwarding):
+        filtered = _format_set(sorted({entry.address for entry in forwarding.exit_filter.entries}))
+        yield f"ip daddr {filtered} {_match_exit(forwarding)} jump public"
     if has_exit:
-        yield _make_exit_rule(forwarding)
+        yield f"{_match_exit(forwarding)} accept"
     for chain in _name_access_chains(forwarding):
         yield f"iifname {_quote(GUESTS_INTERFACE)} fib daddr oifname != {tunnels} jump {chain}"
     if has_exit:
@@ -484,9 +495,9 @@ def _match_queries(family: str, forwarding: Forwarding) -> str:
     return f"iifname {_quote(GUESTS_INTERFACE)} {addresses} meta l4proto {{ tcp, udp }} th dport 53"
 
 
-def _make_exit_rule(forwarding: Forwarding) -> str:
-    """Return the rule that lets guests out to the Internet. Overlay nets and subnets may have public addresses too, and
-    so may this host and whatever lies behind a tunnel, which only the routes can tell."""
+def _match_exit(forwarding: Forwarding) -> str:
+    """Return the match for the guests' packets to the Internet. Overlay nets and subnets may have public addresses too,
+    and so may this host and whatever lies behind a tunnel, which only the routes can tell."""
     guests = [guest for guest in forwarding.guests if guest.has_exit]
     excluded = _list_subnets(forwarding.overlays)
     for guest in guests:
@@ -495,8 +506,35 @@ def _make_exit_rule(forwarding: Forwarding) -> str:
     tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
     return (
         f"{_match_guests(guests)} {_match_public(forwarding, excluded)} "
-        f"fib daddr type unicast fib daddr oif != 0 fib daddr oifname != {tunnels} accept"
+        f"fib daddr type unicast fib daddr oif != 0 fib daddr oifname != {tunnels}"
     )
+
+
+def _has_exit_filter(forwarding: Forwarding) -> bool:
+    return bool(forwarding.exit_filter.entries) and any(guest.has_exit for guest in forwarding.guests)
+
+
+def _list_exit_filter_rules(forwarding: Forwarding) -> Iterator[str]:
+    """Yield the chain `public`, which lets through pings, and the ports that the exit's filter leaves open."""
+    guests_by_access: dict[tuple[Ports, tuple[Address, ...]], list[Guest]] = {}
+    for guest in forwarding.guests:
+        if not guest.has_exit:
+            continue
+        addresses_by_ports: dict[Ports, list[Address]] = {}
+        for address, ports in forwarding.exit_filter.find_open_ports(guest.name).items():
+            if ports:
+                addresses_by_ports.setdefault(ports, []).append(address)
+        for ports, addresses in addresses_by_ports.items():
+            guests_by_access.setdefault((ports, tuple(addresses)), []).append(guest)
+
+    yield "icmp type echo-request return"
+    for (ports, destinations), guests in guests_by_access.items():
+        match = f"ip saddr {_format_addresses(guests)} ip daddr {_format_set(destinations)}"
+        if ports != ALL_TRAFFIC:
+            ranges = [_format_port_range(first, last) for first, last in ports]
+            match += f" meta l4proto {{ tcp, udp }} th dport {_format_set(ranges)}"
+        yield f"{match} return"
+    yield "drop"
 
 
 def _list_web_rules(forwarding: Forwarding, translated: Mapping[Address, Address]) -> Iterator[str]:

@@ -16,11 +16,13 @@ from dataclasses import replace
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
+from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import has_systemd, show_unit
+from wesher.gateway.exit_filter import read_exit_filter
 from wesher.gateway.guests import read_claim, read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
@@ -71,6 +73,7 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
 
     guests_net = None
     guests_mesh = ""
+    exit_filter: ExitFilter | None = ExitFilter()
     claim = read_claim(text)
     if claim:  # a mesh file manages the guests, so they belong to its mesh
         managing_overlay = _read_overlay(Instance.of_unit(claim.unit), mistakes)
@@ -80,6 +83,9 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
             # The mesh's service may be disabled. The guests' rules still need the mesh, so add it without its subnets.
             overlays = [*overlays, managing_overlay._replace(subnets=(), forward_from=())]
         guests_net = read_link(text).address.network
+        exit_filter = read_exit_filter()
+        if exit_filter is None:  # it is damaged, so nobody can tell what the exit should keep closed
+            guests = [guest._replace(has_exit=False) for guest in guests]
     else:
         with suppress(ValueError):  # the file may be missing, or describe no link
             guests_net = read_link(text).address.network
@@ -91,6 +97,7 @@ def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | 
         guests_address=name_server_address,
         guests_net=guests_net,
         guests_mesh=guests_mesh,
+        exit_filter=exit_filter or ExitFilter(),
     )
 
 

@@ -20,12 +20,14 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from privhelper.options import AccessRule
+from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_interface
 from wesher.common.host.files import open_regular_file, umask, write_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
 from wesher.common.parsing.fields import read_address, read_network, read_port
+from wesher.gateway.exit_filter import format_exit_filter, parse_exit_filter
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
 
@@ -72,6 +74,8 @@ def remove(path: str) -> None:
 
 def write_plan(plan: Forwarding) -> None:
     fields = [plan.overlays, plan.guests, plan.guests_port, plan.guests_address, plan.guests_net, plan.guests_mesh]
+    if plan.exit_filter.entries:
+        fields.append(format_exit_filter(plan.exit_filter))
     write(PLAN_FILE, json.dumps(fields, default=str), 0o640)
 
 
@@ -99,7 +103,7 @@ def read_plan() -> Forwarding | None:
 def _decode_plan(text: str) -> Forwarding:
     """Parse what `write_plan` has written, and check the values that go to nft. Raises ValueError or TypeError if the
     text is damaged."""
-    raw_overlays, raw_guests, port, address, net, mesh = json.loads(text)
+    raw_overlays, raw_guests, port, address, net, mesh, *filter_texts = json.loads(text)
     overlays = [_decode_overlay(*fields) for fields in raw_overlays]
     guests = [_decode_guest(Guest(*fields)) for fields in raw_guests]
 
@@ -110,7 +114,16 @@ def _decode_plan(text: str) -> Forwarding:
         net = read_network(net)
     if mesh:
         mesh = parse_interface(mesh)
-    return Forwarding(overlays, guests, guests_port=port, guests_address=address, guests_net=net, guests_mesh=mesh)
+    exit_filter = parse_exit_filter(str(filter_texts[0])) if filter_texts else ExitFilter()
+    return Forwarding(
+        overlays,
+        guests,
+        guests_port=port,
+        guests_address=address,
+        guests_net=net,
+        guests_mesh=mesh,
+        exit_filter=exit_filter,
+    )
 
 
 def _decode_guest(raw: Guest) -> Guest:

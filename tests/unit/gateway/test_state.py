@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
 
 import pytest
 
 from privhelper.options import AccessRule
+from wesher.common.access.exit_filter import ExitFilter, PublicAddress
 from wesher.common.output.messages import UserError
 from wesher.gateway import state
 from wesher.gateway.guests import Guest
@@ -20,7 +21,10 @@ RULE = AccessRule("100%", ((8000, 8099),), ip_network("fd01::/64"))
 PHONE = Guest("phone", "", ip_address("fd02::2"), (ip_network("fd03::/64"),), excepted=(ip_network("fd04::/64"),))
 VISITOR = Guest("visitor", "", ip_address("fd02::3"), (), expires_at=1800000000)
 MESH = Overlay("wgoverlay", ip_network("fd05::/64"), [ip_network("fd06::/64")], (RULE,))
-PLAN = Forwarding([MESH], [PHONE, VISITOR], 51821, ip_address("fd07::1"), ip_network("fd08::/64"), "lab")
+EXIT = ExitFilter(
+    (PublicAddress(node="db1", address=IPv4Address("45.33.3.3"), allow="bob:2222", public_ports=((443, 443),)),)
+)
+PLAN = Forwarding([MESH], [PHONE, VISITOR], 51821, ip_address("fd07::1"), ip_network("fd08::/64"), "lab", EXIT)
 ADDRESSES = ("fd01::", "fd02::2", "fd03::", "fd04::", "fd05::", "fd06::", "fd07::1", "fd08::")
 
 
@@ -31,6 +35,7 @@ ADDRESSES = ("fd01::", "fd02::2", "fd03::", "fd04::", "fd05::", "fd06::", "fd07:
         *((port, '"1; flush ruleset"') for port in ("8000", "8099", "51821")),
         *(("1800000000", expiry) for expiry in ('"1; flush ruleset"', "1.8e9", "-1", "18446744074")),
         *((address, f"{address}%; flush ruleset") for address in ADDRESSES),
+        *((value, f"{value}; flush ruleset") for value in ("45.33.3.3", "2222", "443")),
         *((interface, "../../root") for interface in ("wgoverlay", "lab")),
     ],
 )

@@ -26,6 +26,7 @@ from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
+from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.access.ingress import Ingress
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
@@ -97,6 +98,8 @@ class FakeHost:
     guest_key: bytes = field(default_factory=make_key)  # the private one
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
+    exit_filter: ExitFilter | None = field(default_factory=ExitFilter)  # None in a version without one
+    public_addresses: tuple[Address, ...] = ()
     clock_lag_s: int = 0
     probes: set[bytes] = field(default_factory=set)
     networks: Sequence[Network] = ()
@@ -372,6 +375,8 @@ class FakeHost:
                 self.known_guests = (*self.known_guests, *request.guests)
             case protocol.CutOffGuests():
                 self.guests = [guest for guest in self.guests if guest.public_key not in request.keys]
+            case protocol.FilterExit():
+                self.exit_filter = request.exit_filter
             case protocol.GetGuestKey():
                 return protocol.GuestKey(private_key=self.guest_key)
             case protocol.EraseGuestKey():
@@ -458,6 +463,8 @@ class FakeHost:
             guest_interface=self.guest_interface,
             retired=self.retired,
             known_guests=self.known_guests,
+            exit_filter=self.exit_filter,
+            public_addresses=self.public_addresses,
             networks=(*self.networks,),
             ingress=self.ingress,
             running=running if self.is_joined else None,

@@ -24,6 +24,7 @@ from privhelper.addressing import Address, Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
+from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
 from wesher.common.host import clock
@@ -34,6 +35,7 @@ from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.endpoint import is_private
 from wesher.gateway import state, upkeep
+from wesher.gateway.exit_filter import EXIT_FILTER_FILE, format_exit_filter, read_exit_filter
 from wesher.gateway.exits import is_catch_all
 from wesher.gateway.guests import GuestsLink, has_peers, make_file, read_claim, read_guests, read_link, remove_all_peers
 from wesher.gateway.health import judge, read_plan_exits
@@ -142,6 +144,14 @@ def enforce(before: str, after: str) -> Sequence[str]:
     return warnings
 
 
+def enforce_exit_filter(text: str, exit_filter: ExitFilter) -> None:
+    """Save the exit's filter and, if the file's `text` has guests, update the firewall. Raises UserError if either
+    fails."""
+    _write_durably(EXIT_FILTER_FILE, format_exit_filter(exit_filter))
+    if has_peers(text):
+        _apply_forwarding()
+
+
 def _apply_forwarding() -> Sequence[str]:
     """Set up the firewall rules and routes for the subnets and guests in this host's files, and return the warnings.
 
@@ -174,7 +184,10 @@ def is_in_force(text: str) -> bool:
     if read_routed_peers() != _list_peers(text):
         return False
     guests_in_firewall = plan.guests if plan else []
-    return guests_in_firewall == read_guests(text)
+    if guests_in_firewall != read_guests(text):
+        return False
+    has_exit = any(guest.has_exit for guest in guests_in_firewall)
+    return not has_exit or (plan is not None and plan.exit_filter == read_exit_filter())
 
 
 def disconnect(keys: Collection[str]) -> None:
@@ -319,18 +332,23 @@ def _stop_link() -> None:
 
 
 def save_file(text: str) -> None:
-    """Write the file durably, or delete it if the text is empty. Raises CommandError if that fails."""
+    """Write the guests' file, or delete it if the text is empty. Raises CommandError if that fails."""
+    _write_durably(GUESTS_FILE, text)
+
+
+def _write_durably(path: str, text: str) -> None:
+    """Write a private file, or delete it if the text is empty. Raises CommandError if that fails."""
     try:
-        os.makedirs(os.path.dirname(GUESTS_FILE), mode=0o700, exist_ok=True)
+        os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
         if text:
-            with prepare_file(GUESTS_FILE, text, mode=0o600) as commit:
+            with prepare_file(path, text, mode=0o600) as commit:
                 commit()
         else:
             with suppress(FileNotFoundError):
-                os.unlink(GUESTS_FILE)
-        sync_directory(os.path.dirname(GUESTS_FILE))
+                os.unlink(path)
+        sync_directory(os.path.dirname(path))
     except OSError as error:
-        raise CommandError(f"{GUESTS_FILE} cannot be written: {error.strerror}; fix that and try again") from None
+        raise CommandError(f"{path} cannot be written: {error.strerror}; fix that and try again") from None
 
 
 def _update_firewall() -> None:

@@ -19,6 +19,7 @@ from wesher.admin.rpc.signers import is_signed_by, read_token_key
 from wesher.admin.settings.container import read_container_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
+from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import BY_VARIABLE, list_marked
 from wesher.common.config.options import parse_overlay_net, parse_owners
@@ -29,7 +30,10 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Route, Running
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper
+from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
+from wesher.gateway.exit_filter import read_exit_filter
+from wesher.gateway.exits import read_other_addresses
 from wesher.version import VERSION
 
 _LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
@@ -73,10 +77,13 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         variables_from_file = []
         guest_facts = GuestFacts()
         missing_guest_programs = ""
+        exit_filter = None
     else:
         variables_from_file = list_marked(SettingsFile.of_service(unit).read())
         guest_facts = gather_guest_facts(unit)
         missing_guest_programs = describe_missing_programs()
+        exit_filter = read_exit_filter() or ExitFilter()  # `apply` replaces a damaged one
+    public_addresses = [address for address in read_other_addresses(tunnels=()) if not is_private(address)]
 
     ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable
@@ -103,6 +110,8 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         guest_link_age_s=guest_facts.link_age_s,
         missing_guest_programs=missing_guest_programs,
         can_expire_guests=guest_facts.can_expire,
+        exit_filter=exit_filter,
+        public_addresses=tuple(address for address in public_addresses if address.version == 4),
         clock_skew_s=clock_skew_s,
         ingress=ingress,
         running=running,

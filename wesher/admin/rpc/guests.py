@@ -30,6 +30,7 @@ from wesher.common.rpc.protocol import (
     CutOffGuests,
     Done,
     EraseGuestKey,
+    FilterExit,
     GetGuestKey,
     GuestInterface,
     GuestKey,
@@ -278,6 +279,16 @@ def _add_guests(text: str, guests: Sequence[Guest]) -> str:
             raise CommandError(f"{guest.name} has the public key of this node; use the device's own")
         text = add_guest(text, guest)
     return text
+
+
+def filter_exit(unit: str, request: FilterExit) -> Done:
+    """Save the exit's filter, and put it in force. Raises UserError if that fails, or another mesh uses the link."""
+    _require_host()
+    with guest_link.lock_file() as text:
+        if _is_foreign(text, Instance.of_unit(unit)):
+            guest_link.require_unclaimed(text)
+        guest_link.enforce_exit_filter(text, request.exit_filter)
+    return Done()
 
 
 def read_guest_key(unit: str, _request: GetGuestKey) -> GuestKey:

@@ -18,6 +18,7 @@ from wesher.admin.rpc.facts import gather_facts, read_own_settings
 from wesher.admin.rpc.guests import (
     cut_off_guests,
     erase_guest_key,
+    filter_exit,
     read_guest_key,
     remember_guests,
     retire_guests,
@@ -228,6 +229,7 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     protocol.CutOffGuests: _Handler(cut_off_guests),
     protocol.RetireGuests: _Handler(retire_guests),
     protocol.ServeGuests: _Handler(_serve_guests, needs_root=True),
+    protocol.FilterExit: _Handler(filter_exit),
     protocol.GetGuestKey: _Handler(read_guest_key),
     protocol.EraseGuestKey: _Handler(erase_guest_key),
     protocol.AdmitProbe: _Handler(admit_probe),

@@ -95,22 +95,22 @@ def restrict_to_subnet(rules: Rules, subnet: Network) -> list[AccessRule]:
 
 def describe_target(rule: AccessRule) -> str:
     """Return words such as `ports 80, 443 of 192.168.7.0/24`."""
-    text = _describe_ports(rule.ports or ALL_TRAFFIC).replace("+", ", ")
+    text = describe_ports(rule.ports or ALL_TRAFFIC)
     return text if rule.destination is None else f"{text} of {rule.destination}"
 
 
-def _describe_ports(ports: Ports) -> str:
+def describe_ports(ports: Ports) -> str:
     """Return words for the sorted `ports`. If they include the other protocols (port 0), name what is left out."""
     lowest_port = ports[0][0]
     if lowest_port > 0:
-        text = join_ports(ports)
+        text = join_ports(ports).replace("+", ", ")
         return f"port {text}" if text.isdigit() else f"ports {text}"
 
     missing_ports = subtract_ports(ALL_TRAFFIC, ports)
     if missing_ports == ALL_PORTS:
         return "the protocols other than TCP and UDP"
     if missing_ports:
-        return f"every port except {join_ports(missing_ports)}"
+        return f"every port except {join_ports(missing_ports)}".replace("+", ", ")
     return "every port"
 
 

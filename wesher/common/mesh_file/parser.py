@@ -4,6 +4,7 @@
     mtu = 1380                  a later section overrides a single value
     allow = ["@admins:22"]      and adds to a list, unless it restores the default with ""
     must-deny = ["web*:22"]     an assertion about the section's nodes, as is must-allow
+    public-ports = [443]        what exits leave open at the nodes' public addresses; a later section replaces it
 
 The whole file is always checked, so that a mistake stops the first node and not only the ones that it concerns.
 """
@@ -16,12 +17,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
+from wesher.common.access.exit_filter import DEFAULT_PUBLIC_PORTS
 from wesher.common.access.policy import allows_all, allows_any, describe_target, parse_rules
-from wesher.common.access.rules import Rules
+from wesher.common.access.rules import Ports, Rules, subtract_ports
 from wesher.common.config.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
 from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.mistakes import NAME_PATTERN
@@ -40,12 +43,14 @@ from wesher.common.mesh_file.inventory import (
     HEAD_KEYS,
     LOGIN_KEYS,
     Inventory,
+    check_node_name,
     matches,
     overlaps,
     require_list,
     suggest,
     take_inventory,
 )
+from wesher.common.wire.endpoint import is_private
 
 MAX_FILE_BYTES: Final = 1 << 20
 
@@ -80,6 +85,8 @@ class Section(NamedTuple):
     patterns: Sequence[str]
     values: Mapping[str, str]
     assertions: Sequence[tuple[str, AccessRule]] = ()
+    public_ports: Ports | None = None  # None if the section doesn't say
+    public_addresses: Sequence[IPv4Address] = ()
 
     def list_asserted_sources(self) -> list[str]:
         """Return the names and patterns whose access the assertions are about."""
@@ -106,10 +113,26 @@ class MeshFile:
         """
         patterns = [*self.inventory.nodes, *self.inventory.guest_nets]
         for section in self.sections:
-            if section.values:
+            if section.values or section.public_ports is not None:
                 patterns += section.patterns
         patterns.append("*")
         return list(dict.fromkeys(pattern.lower() for pattern in patterns))
+
+    @property
+    def public_addresses(self) -> dict[str, Sequence[IPv4Address]]:
+        """The values of `public-addresses`, by node."""
+        addresses = {}
+        for section in self.sections:
+            if section.public_addresses:
+                addresses[self.inventory.find_node(section.title) or section.title] = section.public_addresses
+        return addresses
+
+    def select_public_ports(self, node_name: str) -> Ports:
+        """Return the ports at the node's public addresses that every guest with an exit may reach."""
+        for section in reversed(self.sections):
+            if section.public_ports is not None and matches(section.patterns, node_name):
+                return section.public_ports
+        return DEFAULT_PUBLIC_PORTS
 
     def leave_out_guests(self, names: Collection[str]) -> MeshFile:
         """Return the file as it would be without the sections of these guests."""
@@ -197,7 +220,8 @@ class MeshFile:
         devices = [*nodes, *self.inventory.guests]
         for section in self.sections:
             title = section.title
-            is_used = section.values or section.assertions or title.lower() in self.inventory.addresses
+            is_public = section.public_ports is not None or section.public_addresses
+            is_used = section.values or section.assertions or is_public or title.lower() in self.inventory.addresses
             if is_used and section.patterns and not any(matches(section.patterns, node) for node in nodes):
                 yield f'the section ["{title}"] matches no node yet{suggest(title, nodes)}'
 
@@ -323,6 +347,17 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
             raise ValueError('a section is one name, or the start of one followed by *, as in ["db*"]')
         patterns = inventory.expand(title)
 
+    public_ports = None
+    if "public-ports" in table:
+        with locate(title, "public-ports"):
+            public_ports = _read_public_ports(table.pop("public-ports"))
+    public_addresses = []
+    if "public-addresses" in table:
+        with locate(title, "public-addresses"):
+            check_node_name(title)
+            texts = require_list("public-addresses", table.pop("public-addresses"))
+            public_addresses = [_parse_public_address(text) for text in texts]
+
     values = {}
     assertions = []
     for key, value in table.items():
@@ -337,7 +372,28 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
                 assertions += [(key, parse_access_rule(rule)) for rule in rules]
             else:
                 values[key] = _format_value(key, value, inventory)
-    return Section(title, patterns, values, assertions)
+    return Section(title, patterns, values, assertions, public_ports, public_addresses)
+
+
+def _read_public_ports(value: object) -> Ports:
+    """Return the ranges in a list such as `[443, "8000-8099"]`, or the default for "". Raises ValueError."""
+    if value == "":
+        return DEFAULT_PUBLIC_PORTS
+    if not isinstance(value, list) or not all(re.fullmatch("[0-9-]+", str(item)) for item in value):
+        raise ValueError('public-ports must be a list of ports and ranges, as in [443, "8000-8099"]')
+
+    ranges: list[tuple[int, int]] = []
+    for item in value:
+        ranges += parse_access_rule(f"*:{item}").ports
+    return subtract_ports(ranges, ())  # which sorts and merges them
+
+
+def _parse_public_address(text: str) -> IPv4Address:
+    with suppress(ValueError):
+        address = IPv4Address(text)
+        if not is_private(address):
+            return address
+    raise ValueError(f"{text!r} is not a public IPv4 address, and an exit leads to no others; leave it out")
 
 
 def _check_setting_name(name: str) -> None:
@@ -348,7 +404,7 @@ def _check_setting_name(name: str) -> None:
         return
     if name == "members":
         raise ValueError(f"there is no setting {name!r}; only a group has members")
-    if fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members")):
+    if fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members", "public-ports", "public-addresses")):
         raise ValueError(f"there is no setting {name!r}{fix}")
 
 

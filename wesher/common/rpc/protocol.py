@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
+from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.access.ingress import Ingress
 from wesher.common.access.policy import parse_rules
 from wesher.common.admission.encoding import parse_public_key
@@ -237,6 +238,8 @@ class Facts:
     guest_link_age_s: int | None = None  # WireGuard remembers no earlier handshake of a guest; None while it is down
     missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
     can_expire_guests: bool = False  # its kernel and nftables can enforce `Guest.expires_at`
+    exit_filter: ExitFilter | None = None  # None if this version cannot filter its exit
+    public_addresses: tuple[Address, ...] = ()  # on the host's own interfaces
     clock_skew_s: int = 0  # from `GetFacts.sent_at`, in either direction
     ingress: Ingress | None = None
     running: Running | None
@@ -343,6 +346,13 @@ class ServeGuests:
     port: int = 0
     guests: tuple[Guest, ...] = ()
     sealed_key: Box | None = None  # the interface's private key, in place of any that it has (sealing.py)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FilterExit:
+    """Make this the filter of the guests' exit, even if there are no guests yet."""
+
+    exit_filter: ExitFilter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.common.access.rules import is_wide_open
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import NOBODY, is_open_to, join_ports
@@ -25,6 +26,7 @@ from wesher.owner.commands import census, firewalls
 from wesher.owner.commands.effects import Exposure, describe_sources
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.commands.status import find_deviations, list_setting_drift
+from wesher.owner.guests.exit_view import ExitView
 from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
@@ -120,20 +122,12 @@ class Sources(NamedTuple):
 
     def list_notes(self, inventory: Inventory) -> Iterator[str]:
         """Yield the notes about guests that follow the table. For each node that serves guests, they say when those
-        expire, which of them use it as their exit node, and that root on it can pose as them."""
+        expire, and that root on it can pose as them."""
         serving_nodes = list(inventory.guest_nets)
         serving_nodes += [served.via for served in self.guests]
         for via in dict.fromkeys(serving_nodes):
             guests = [served.guest for served in self.guests if served.via == via]
             yield from _describe_expiries(guests)
-
-            exit_users = [guest.name for guest in guests if guest.has_exit and not guest.is_expired]
-            if exit_users:
-                yield (
-                    f"{via} is the exit node of {abbreviate_list(exit_users)}. An exit also leads to the other nodes' "
-                    f"public addresses, where no access rule applies, and a firewall that trusts {via}'s address lets "
-                    "these guests in too."
-                )
 
             # The last note matters if --from selects one of the node's guests, or the serving node itself.
             is_node_selected = matches(self.patterns, via)
@@ -178,7 +172,7 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
             for port in _list_asked_ports(target, questions, selection):
                 report.add(target, port)
         if as_json:
-            terminal.show_json(report.to_json())
+            terminal.show_json(report.to_json(targets))
         else:
             report.show(targets)
 
@@ -213,6 +207,10 @@ class _Report:
     members: MemberCheck
     _permissions: list[Permission] = field(default_factory=list)
     _answers: list[str] = field(default_factory=list)
+    _exits: ExitView = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._exits = ExitView(self.facts, self.sources.guests)
 
     def add(self, target: Target, port: int | None) -> None:
         """Add who can reach this port of the target, or any of its ports."""
@@ -224,6 +222,7 @@ class _Report:
         knows_all_guests = set(self.failures).isdisjoint(self.inventory.guest_nets)
         if port is not None and knows_all_guests:
             self._answers.append(self._describe_port(target, port, permissions))
+            self._answers += self._exits.describe_port(target.names, port)
 
     def _describe_port(self, target: Target, port: int, permissions: Sequence[Permission]) -> str:
         """Return a sentence that says who can reach one port."""
@@ -247,9 +246,10 @@ class _Report:
                 return f"{subject} would be open to {admitted}, but its firewall ({firewall}) closes it for TCP."
         return f"{subject} is open to {admitted}."
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self, targets: Sequence[Target]) -> dict[str, object]:
         return {
             "rules": [permission._asdict() for permission in self._permissions],
+            "exits": [access._asdict() for access in self._exits.list_access(_list_names(targets))],
             "members": self.members.to_json(),
             "errors": {name: str(error) for name, error in self.failures.items()},
         }
@@ -263,7 +263,13 @@ class _Report:
             sentences.append("")
         terminal.show(*sentences, table, *self.members.describe())
 
-        notes = list(self.sources.list_notes(self.inventory))
+        exit_rows = [access.row for access in self._exits.list_access(_list_names(targets))]
+        if exit_rows:
+            terminal.show("", terminal.Table(("NODE", "PUBLIC ADDRESS", "PORTS", "THROUGH", "OPEN TO"), exit_rows))
+
+        filtering_targets = [target for target in targets if not is_wide_open(target.exposure.rules)]
+        notes = list(self._exits.list_notes(_list_names(filtering_targets), self.inventory))
+        notes += self.sources.list_notes(self.inventory)
         if notes:
             terminal.show("", *notes)
 
@@ -276,8 +282,13 @@ class _Report:
         is_all_closed = not self._permissions and not self.failures  # a node that has failed may have open ports
         if self.sources.is_filtered and targets and is_all_closed:
             labels = abbreviate_list([target.label for target in targets])
-            return [f"No port of {labels} is open to {self.sources.word}."]
+            place = " in the mesh" if any(served.guest.has_exit for served in self.sources.guests) else ""
+            return [f"No port of {labels} is open to {self.sources.word}{place}."]
         return []
+
+
+def _list_names(targets: Sequence[Target]) -> list[str]:
+    return [name for target in targets for name in target.names]
 
 
 def _is_wesher_port(port: int, facts: Mapping[str, Facts]) -> bool:

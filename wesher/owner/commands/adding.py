@@ -22,6 +22,7 @@ from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
+from wesher.owner.commands.guests.exits import close_new_addresses
 from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
 from wesher.owner.commands.invitations import Inviter
 from wesher.owner.commands.reach import describe_reach
@@ -201,6 +202,8 @@ class Adding:
         self.project.edit(write_logins({name: session.hosts[name].login for name in hosts}))
         mesh.signing.deliver(session, signed)
         self._await_tunnels(facts, is_alone=len(mesh.signing.nodes) == 1)
+        if new_hosts:
+            close_new_addresses(session, self.file, mesh.other_facts | facts, new_hosts)
 
     def _survey_mesh(self, hosts: Mapping[str, Facts | None]) -> _Mesh:
         """Log in to the file's other nodes, read their state, and see which of the `hosts` are approved already."""

@@ -11,7 +11,7 @@ from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.common.access.policy import describe_target, list_gains
 from wesher.common.config.changes import BY_VARIABLE
-from wesher.common.config.options import NOBODY
+from wesher.common.config.options import NOBODY, join_ports
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
@@ -41,6 +41,7 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     updates = dict(list_updates(old, new))
     differences = list(_list_resets(old, new))
     differences += _compare_guests_routes(old, new)
+    differences += _compare_public(old, new)
     # Show these rows last. They have details that matter less to the user, such as the public key of each new guest.
     differences += _compare_inventories(old.inventory, new.inventory)
     deleted_assertions = list(dict.fromkeys(_list_deleted_assertions(old, new)))
@@ -103,6 +104,23 @@ def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[_Difference
         after = new.addresses.get(name, "-")
         if before != after:
             yield _Difference(f"address of {name}", str(before), str(after))
+
+
+def _compare_public(old: MeshFile, new: MeshFile) -> Iterator[_Difference]:
+    """Yield the changes to the nodes' public ports and addresses."""
+    for label, pattern in _list_kinds_of_node(old, new):
+        old_ports = join_ports(old.select_public_ports(pattern)) or "none"
+        new_ports = join_ports(new.select_public_ports(pattern)) or "none"
+        if old_ports != new_ports:
+            yield _Difference(f"public-ports of {label}", old_ports, new_ports)
+
+    old_addresses = old.public_addresses
+    new_addresses = new.public_addresses
+    for name in {**old_addresses, **new_addresses}:
+        before = ", ".join(map(str, old_addresses.get(name, ()))) or "-"
+        after = ", ".join(map(str, new_addresses.get(name, ()))) or "-"
+        if before != after:
+            yield _Difference(f"public-addresses of {name}", before, after)
 
 
 def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[_Difference]:

@@ -28,6 +28,7 @@ from wesher.owner.commands import census
 from wesher.owner.commands.signing import pool_statements
 from wesher.owner.guests.changes import ServingPlan
 from wesher.owner.guests.conflicts import list_routes
+from wesher.owner.guests.public_addresses import ExitPlan
 from wesher.owner.remote.paths import LoginPath
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import HostError
@@ -101,6 +102,30 @@ class LockoutGuard:
                 is_carrying = guest.address == path.source and not self._may_cut_off(guest.name.raw, path)
                 if is_carrying and not _keeps_tunnel(plan, guest, path):
                     endangered[guest] = LocksOut.of(guest.name.raw, path)
+        return endangered
+
+    def list_endangered_addresses(self, hub: Facts, plan: ExitPlan) -> dict[Address, LocksOut]:
+        """Return the public addresses to which a login goes through this exit node, and would no longer at some step of
+        the plan. Each comes with the error for that."""
+        reported = self.session.hosts[plan.hub].reported_path
+        endangered: dict[Address, LocksOut] = {}
+        for guest in hub.guests:
+            if not guest.has_exit or guest.address is None:
+                continue
+            paths = [path for path in self.paths if path.source == guest.address]
+            if not paths and reported and reported.source == guest.address:  # we are in a virtual machine on the guest
+                paths = [path._replace(source=guest.address) for path in self.paths]
+
+            name = guest.name.raw
+            new_name = _find_guest_name(self.inventory.guest_addresses, guest.address) or name
+            for path in paths:
+                if _covers(guest.reach, path.target) or self._may_cut_off(name, path):
+                    continue
+                is_open_now = plan.present.is_open(name, path.target, path.port)
+                is_open_meanwhile = plan.narrowed.is_open(name, path.target, path.port)
+                is_open_afterwards = plan.wanted.is_open(new_name, path.target, path.port)
+                if is_open_now and not (is_open_meanwhile and is_open_afterwards):
+                    endangered[path.target] = LocksOut.of(name, path)
         return endangered
 
     def _list_paths(self, node: Facts) -> list[LoginPath]:

@@ -25,8 +25,9 @@ from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
 from wesher.owner.commands.closing import Closing, describe_outcome
 from wesher.owner.commands.guests.endpoints import verify_endpoints
+from wesher.owner.commands.guests.exits import Exits
 from wesher.owner.commands.guests.keys import GuestKeys, find_approved_keys
-from wesher.owner.commands.guests.serving import Serving
+from wesher.owner.commands.guests.serving import Serving, make_change_table
 from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
 from wesher.owner.commands.status import find_deviations, list_setting_drift, select_changes
@@ -51,6 +52,13 @@ class NodePlan(NamedTuple):
     update: effects.Update
 
 
+class Withdrawal(NamedTuple):
+    """The nodes that have taken something away from guests, and those on which a guest keeps what it should lose."""
+
+    done: Sequence[str]
+    unfinished: Sequence[str]
+
+
 @dataclass(eq=False)
 class Rollout:
     """Brings the selected nodes into line with a mesh file: call `prepare`, `confirm`, `carry_out` and `require_match`.
@@ -65,6 +73,7 @@ class Rollout:
     cut_off: Sequence[str]
     edited_guests: Collection[str] = ()  # those that the command itself adds or removes
     may_fall_back: bool = True  # whether to take access away even if the rest of the change can't be made
+    released: Collection[str] = ()  # the former public addresses that the exit nodes may forget
     facts: dict[str, Facts] = field(default_factory=dict)  # of a node that has failed, only what root can tell
     plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
     obstacles: list[str] = field(default_factory=list)  # errors that forbid any change but taking access away
@@ -72,12 +81,14 @@ class Rollout:
     members: MemberCheck = field(init=False)
     keys: GuestKeys = field(init=False)
     serving: Serving = field(init=False)
+    exits: Exits = field(init=False)
     guard: LockoutGuard = field(init=False)
 
     def __post_init__(self) -> None:
         self.members = MemberCheck(self.file)
         self.keys = GuestKeys(self.session, KeyCopies.find(self.project.key, self.file.inventory))
         self.serving = Serving(self.session, self.file, self.keys)
+        self.exits = Exits(self.session, self.file)
 
     @classmethod
     def of_edit(
@@ -137,8 +148,8 @@ class Rollout:
     def plan(self, chosen: Collection[str]) -> None:
         """Work out what the file would change on the `chosen` nodes, and show any warnings about that.
 
-        The results go into `plans` for the settings, `serving` for the guests, and `members` for the nodes without a
-        login. Raises CommandError if an assertion in the file matches no node.
+        The results go into `plans` for the settings, `serving` and `exits` for the guests, and `members` for the nodes
+        without a login. Raises CommandError if an assertion in the file matches no node.
         """
         self._gather_facts()
         history = GuestHistory.pool(self.facts, self.project.list_revoked_guests(self.file.inventory))
@@ -159,6 +170,10 @@ class Rollout:
         ask_for_plan = partial(self._ask_for_plan, non_relays=non_relays)
         all_plans = self.session.each("planning", ask_for_plan, chosen)
         self.plans = {name: plan for name, plan in all_plans.items() if plan.update.changes}
+
+        self.exits = Exits(self.session, self.file, self.released)
+        self.exits.plan(self.facts, chosen, self.guard)
+        self.obstacles += [f"the exit of {hub} would cut off your own login" for hub in self.exits.lockouts]
 
         self._show_warnings(all_plans, names_and_tokens)
         self._show_container_variables()
@@ -316,6 +331,7 @@ class Rollout:
         return terminal.join_paragraphs(
             effects.describe_effects(updates, self.file, self.names),
             self.serving.describe(self.edited_guests),
+            [make_change_table(self.exits.changes)],
             effects.describe_settings(updates, self.file.inventory),
         )
 
@@ -368,7 +384,7 @@ class Rollout:
 
     def _list_changing(self) -> list[str]:
         """Return the nodes whose settings or guests `carry_out` changes."""
-        return list(dict.fromkeys((*self.settable, *self.serving.plans)))
+        return list(dict.fromkeys((*self.settable, *self.serving.plans, *self.exits.plans)))
 
     def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
         """Return whether the plan only takes settings from their values in the `old` file to those in the `new` one."""
@@ -379,7 +395,7 @@ class Rollout:
                 variable = change.option.env_var
                 if change.old != before.get(variable, "") or change.new != after.get(variable, ""):
                     return False
-        return not self.serving.plans
+        return not self.serving.plans and not self.exits.plans
 
     def confirm(self, may_open: Collection[str], *, yes: bool, is_agreed: bool = False) -> list[str]:
         """Show the plan, and have the user confirm it. Return the nodes whose filtering the plan turns off.
@@ -436,13 +452,14 @@ class Rollout:
 
         closing = self._plan_closing()  # the stricter settings for the nodes
         guest_table = self.serving.describe_withdrawal()  # the rights that guests would lose
-        takes_access_away = bool(closing.updates or guest_table.rows)
+        exit_table = self.exits.describe_closing()
+        takes_access_away = bool(closing.updates or guest_table.rows or exit_table.rows)
         if takes_access_away:
             settings = effects.describe_changes(closing.updates, self.file, self.names)
             preface = "The whole file cannot be applied, for the reason given at the end, but this takes access away:"
             try:
                 terminal.confirm(
-                    "Do only this?", preface, *settings, guest_table, is_given=yes, no="nothing was changed"
+                    "Do only this?", preface, *settings, guest_table, exit_table, is_given=yes, no="nothing was changed"
                 )
             except CommandError as refusal:
                 error.add_note(str(refusal))
@@ -451,8 +468,14 @@ class Rollout:
             error.add_note("Nothing was changed.")
 
         # Go on even with nothing to take away, because the last step also reports which nodes may still allow too much.
-        withdrawn_nodes = self.serving.withdraw()
-        self._close_and_raise(error, closing, withdrawn_nodes)
+        self._close_and_raise(error, closing, self._withdraw())
+
+    def _withdraw(self) -> Withdrawal:
+        """Take from the guests whatever the file doesn't give them, on their serving nodes and in their exits."""
+        withdrawn = self.serving.withdraw()
+        closed_exits = self.exits.close()
+        unfinished = [*self.serving.list_unfinished(withdrawn), *self.exits.list_unfinished(closed_exits)]
+        return Withdrawal([*withdrawn, *closed_exits], unfinished)
 
     def _plan_closing(self) -> Closing:
         """Plan how to take access away on the chosen nodes that haven't got their new settings."""
@@ -461,18 +484,19 @@ class Rollout:
         closing.plan(self.facts[name] for name in pending)
         return closing
 
-    def _close_and_raise(self, error: CommandError, closing: Closing, withdrawn: Sequence[str]) -> NoReturn:
+    def _close_and_raise(self, error: CommandError, closing: Closing, withdrawal: Withdrawal) -> NoReturn:
         """Carry out the `closing`, and raise the `error` with a note of where access has been taken away and where
-        something may still be open. `withdrawn` are the nodes that have done so for their guests already."""
-        closed = [*withdrawn, *closing.carry_out()]
+        something may still be open. The guests' `withdrawal` has been made already."""
+        closed = [*withdrawal.done, *closing.carry_out()]
 
         unknown = [name for name in self.selection.chosen if name not in self.facts]
         failing_members = [finding.label for finding in self.members.findings if finding.is_failure]
         if failing_members:
             self.show_members(on_stderr=True)
 
-        unfinished = self.serving.list_unfinished(withdrawn)
-        maybe_open = list(dict.fromkeys((*unfinished, *closing.still_open_nodes, *unknown, *failing_members)))
+        maybe_open = list(
+            dict.fromkeys((*withdrawal.unfinished, *closing.still_open_nodes, *unknown, *failing_members))
+        )
         fully_closed = [name for name in dict.fromkeys(closed) if name not in maybe_open]
         error.add_note(describe_outcome(fully_closed, maybe_open))
         raise error
@@ -486,26 +510,29 @@ class Rollout:
         self.serving.record()  # have the nodes save the file's guests, and any revocations that they have missed
 
         # First, the guests lose the rights that the file no longer gives them.
-        withdrawn_nodes = self.serving.withdraw()
+        withdrawal = self._withdraw()
 
         # Second, the nodes get their new settings. If that fails, we may still apply the part that takes access away.
         try:
             nodes_with_guest_changes = list(self.serving.plans)
             self.session.require(nodes_with_guest_changes, "a guest may still have its tunnel")
+            self.session.require(self.exits.plans, "an exit may still let too much through")
             self.serving.prepare()  # start or stop the guests' interfaces whose routes are about to change
             if self.settable:
                 self._roll_out(opened)
         except CommandError as error:
             if self.may_fall_back:
-                self._close_and_raise(error, self._plan_closing(), withdrawn_nodes)
+                self._close_and_raise(error, self._plan_closing(), withdrawal)
             raise
 
         # Third, the guests gain their new rights.
         self.serving.finish()
+        self.exits.finish()
 
         # Read the changed nodes again, to check that they now serve the file's guests.
         self.facts |= self.session.survey(self._list_changing(), with_statements=True)
         self.serving.require_done(self.facts)
+        self.exits.require_done(self.facts)
 
     def _rank(self, name: str) -> tuple[bool, bool]:
         """Return a key that sorts the gateways of new subnets first and, as a tie-break, the nodes that serve guests.
@@ -625,7 +652,7 @@ class Rollout:
     def _to_json(self) -> dict[str, object]:
         nodes = [self._plan_to_json(name, plan) for name, plan in self.plans.items()]
         errors = {name: str(error) for name, error in self.session.failures.items()}
-        guests = [change._asdict() for change in self.serving.changes]
+        guests = [change._asdict() for change in (*self.serving.changes, *self.exits.changes)]
         return {"nodes": nodes, "guests": guests, "members": self.members.to_json(), "errors": errors}
 
     def _plan_to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
@@ -679,7 +706,7 @@ def plan(
                 census.require_all_listed(rollout.nodes.values(), file.inventory)
             rollout.members.require()
 
-            if rollout.plans or rollout.serving.changes or deviating:
+            if rollout.plans or rollout.serving.changes or rollout.exits.plans or deviating:
                 raise ProblemFound
             rollout.conclude(project.path)
 
@@ -705,7 +732,7 @@ def apply(
     selection = Selection.parse(file.inventory, words, waived)
 
     with project.open_session() as session:
-        rollout = Rollout(project, session, file, selection, cut_off)
+        rollout = Rollout(project, session, file, selection, cut_off, released=may_open)
         with rollout.reporting(as_json=as_json):
             rollout.prepare()
             opened = rollout.confirm(may_open, yes=yes)

@@ -177,6 +177,7 @@ _KEYS: Final = (
     ("web*", "hosts-suffix", ""),
     ("db*", "no-direct", False),
     ("@bob", "members", ["bob-phone"]),
+    ("db*", "public-ports", []),
 )
 
 REMOVALS: Final[tuple[Edit, ...]] = (

@@ -18,12 +18,13 @@ SPARE_HUB: Final = "web1"
 GATEWAY: Final = "db1"
 OFFICE: Final = "192.168.7.0/24"  # a subnet behind the gateway
 PORTS: Final = (22, 443, 5432)
+PUBLIC_ADDRESSES: Final = {HUB: "45.33.1.1", SPARE_HUB: "45.33.1.2", GATEWAY: "45.33.1.3"}
 
 _SETTINGS: Final = ("allow", "routes", "accept-routes", "mtu", "hosts-suffix", "no-direct")
 
 
 class Right(NamedTuple):
-    """`source` is a node's name or a guest's key, and `target` is a node's name or OFFICE."""
+    """`source` is a node's name or a guest's key, and `target` is a node's name or public address, or OFFICE."""
 
     source: str
     target: str
@@ -105,6 +106,21 @@ def list_meant_rights(file: Tables, nodes: Collection[str], revoked: Collection[
             has_route = target == GATEWAY and is_advertised and (source in nodes or is_accepted)
             if has_route and allows(rules, name, port, in_office=True):
                 rights.add(Right(source, OFFICE, port))
+    return rights
+
+
+def list_meant_exit_rights(file: Tables) -> set[Right]:
+    """Return what the file lets its guests reach through their exit, at the other nodes' public addresses."""
+    devices = [device for device in list_devices(file) if file[device.name].get("exit")]
+    rights = set()
+    for node, address in PUBLIC_ADDRESSES.items():
+        public_ports = [80, 443]
+        for section in _select_sections(file, node):
+            public_ports = section.get("public-ports", public_ports)
+        rules = _select_rules(file, node)
+        for device, port in product(devices, PORTS):
+            if node != find_hub(file) and (port in public_ports or allows(rules, device.name, port)):
+                rights.add(Right(device.key, address, port))
     return rights
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import Enum, auto
 from functools import cache
 from ipaddress import ip_address, ip_network
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
@@ -30,7 +30,7 @@ from privhelper.owner import is_signed
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from tests.unit.owner.model.expiry import DAY_S, NEVER
-from tests.unit.owner.model.meaning import Device, Served
+from tests.unit.owner.model.meaning import PORTS, PUBLIC_ADDRESSES, Device, Right, Served, allows
 from wesher.admin.control import answers, client, command_answers
 from wesher.admin.diagnosis import proof
 from wesher.admin.guests import link as guest_link
@@ -48,7 +48,7 @@ from wesher.common.service.instance import Settings, read_variables
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording import advice
 from wesher.common.wording.text import Name
-from wesher.gateway import state, upkeep
+from wesher.gateway import exit_filter, state, upkeep
 from wesher.gateway.guests import read_guests, read_link
 from wesher.gateway.rules import Forwarding
 from wesher.owner.process import Outcome
@@ -114,6 +114,24 @@ class Node(FakeHost):
                 device = Device(guest.name, guest.public_key, str(guest.address))
                 served.append(Served(self.name, device, [*map(str, guest.reach)]))
         return served
+
+    def list_exit_rights(self) -> set[Right]:
+        """Return what the served guests reach through this node's exit, at the other nodes' public addresses."""
+        if not self.forwarding:
+            return set()
+        keys = {served.device.key for served in self.list_served()}
+        guests = [guest for guest in self.forwarding.guests if guest.has_exit and guest.public_key in keys]
+
+        rights = set()
+        for guest, (node, address), port in product(guests, PUBLIC_ADDRESSES.items(), PORTS):
+            entries = [entry for entry in self.forwarding.exit_filter.entries if str(entry.address) == address]
+            is_open = all(
+                allows(entry.allow.split(","), guest.name, port) or (port, port) in entry.public_ports
+                for entry in entries
+            )
+            if is_open and node != self.name:
+                rights.add(Right(guest.public_key, address, port))
+        return rights
 
     def read_expiries(self) -> dict[str, float]:
         """Return the time by its own clock from which the firewall drops each served guest's packets."""
@@ -204,6 +222,8 @@ class Node(FakeHost):
             assert all(self.settings.get(variable, "") == value for variable, value in request.values)
         elif isinstance(request, protocol.EraseGuestKey):
             assert self.link_key != encode_key(request.public_key)
+        elif isinstance(request, protocol.FilterExit) and keys:
+            assert self.forwarding.exit_filter == request.exit_filter
         elif hasattr(request, "keys"):
             assert keys.isdisjoint(map(encode_key, request.keys))
 
@@ -412,6 +432,7 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         addresses.find_source_address: _host.find_source_address,
         addresses.is_of_this_host: lambda address: address == _host.node.address,
         addresses.find_default_route_sources: _ignore,
+        facts.read_other_addresses: lambda **_: (),  # as in a cloud, which translates the public ones
         facts.read_configured_ingress: lambda *_: None,
         # The guests' link
         guest_link._run: lambda *command, given="": _host.node.run_program(*command, given=given),
@@ -443,6 +464,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     for original, stand_in in _make_stand_ins().items():
         substitute(original, stand_in)
     substitute(options.GUESTS_FILE, _GUESTS_FILE)
+    substitute(exit_filter.EXIT_FILTER_FILE, "./exit-filter")
 
     monkeypatch.setattr(instance, "SETTINGS_FILE", f"./{_SETTINGS_FILE}")
     monkeypatch.setattr(instance.Instance, "lock_file", _LOCK_FILE)

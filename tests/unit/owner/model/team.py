@@ -226,6 +226,8 @@ class Team:
         file = self.read(person)
         hub = meaning.find_hub(file)
         words = f"guest add {name} --via {hub} --yes --public-key {make_guest_key(self.world.guests_added)}"
+        if name.startswith("bob-"):
+            words += " --exit"
         if "guest-net" not in file.get(hub, {}):
             words += f" --net {GUEST_NET} --endpoint {ENDPOINT}"
         return words
@@ -285,10 +287,10 @@ class Team:
     def _configure_ssh(self, person: str) -> None:
         network = self.desk.network
         network.source_address = ip_address(self.world.own_tunnel.address if self.is_guest(person) else "192.168.1.20")
-        for number, name in enumerate(HOSTS, start=1):
+        for name in HOSTS:
             node = self.world.nodes[name]
             node.clients = []
-            network.configurations[name] = f"hostname 45.33.1.{number}\n"
+            network.configurations[name] = f"hostname {meaning.PUBLIC_ADDRESSES[name]}\n"
             if self.is_guest(person):
                 node.clients = [Client(network.source_address, node.address, 22)]
                 network.configurations[name] = f"hostname {node.address}\n"
@@ -351,10 +353,13 @@ class Team:
             unexpired += [served for served in node.list_served() if served.device.key not in expired]
         return meaning.list_actual_rights(running, unexpired)
 
+    def list_exit_rights(self) -> set[Right]:
+        return {right for node in self.world.nodes.values() for right in node.list_exit_rights()}
+
     def list_grants(self) -> set[object]:
         """Return the rights in force, and the networks to which each guest's hub forwards it. Those count even while no
         gateway is known, because one that the file doesn't describe may appear."""
-        grants: set[object] = set(self.list_rights())
+        grants: set[object] = {*self.list_rights(), *self.list_exit_rights()}
         for served in self.list_tunnels():
             grants.update((served.device.key, network) for network in served.reach)
         return grants

@@ -531,11 +531,24 @@ class Promises(RuleBasedStateMachine):
         assert not {right for right in differences if right.target in targets}
         if hub in targets:
             assert self.team.read_expiries()[hub] == expiry.read_expiries(file)
+            self._check_exit(person, file)
 
         key = meaning.find_hub_key(file)
         if key and hub in list_logins(file):
             holders = {name for name in list_logins(file) if self.world.nodes[name].link_key == key}
             assert holders == {hub}, "the hub, and no other node, has the key that the devices know"
+
+    def _check_exit(self, person: str, file: Tables) -> None:
+        """The hub's exit leads to what the file opens at the public addresses that the person's ssh knows."""
+        if self.team.is_guest(person):
+            return
+        reached = self.team.list_reached(person, file)
+        addresses = {address for node, address in meaning.PUBLIC_ADDRESSES.items() if node in reached}
+        actual = self.world.nodes[meaning.find_hub(file)].list_exit_rights()
+        meant = meaning.list_meant_exit_rights(file)
+        assert not {right for right in actual - meant if right.target in addresses}
+        if CONTAINER not in self.world.nodes:  # which shares an address, and has rules of its own
+            assert not {right for right in meant - actual if right.target in addresses}
 
     def _check_is_closed(self, person: str, file: Tables) -> None:
         """Whatever else has failed, each node that root could change has taken away what the file doesn't give."""

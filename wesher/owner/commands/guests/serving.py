@@ -31,6 +31,15 @@ from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host
 NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
 
 
+def make_change_table(changes: Sequence[GuestChange]) -> terminal.Table:
+    """Return a table of the changes. Guests of one node that have the same change share a row."""
+    guests_by_change: dict[tuple[str, str], list[str]] = {}
+    for change in changes:
+        guests_by_change.setdefault((change.node, change.change), []).append(change.guest)
+    rows = [(node, ", ".join(guests), text) for (node, text), guests in guests_by_change.items()]
+    return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
+
+
 @dataclass(eq=False)
 class Serving:
     """Brings the guests that the nodes serve into line with the file.
@@ -159,7 +168,7 @@ class Serving:
 
         The `newcomers` are guests that are about to get their first configuration, so they have none to edit.
         """
-        yield self._make_table()
+        yield make_change_table(self.changes)
 
         cut_off = self._list_cut_off_but_not_revoked()
         if cut_off:
@@ -173,14 +182,6 @@ class Serving:
         outdated = [name for name in self._list_outdated() if name not in newcomers]
         if outdated:
             yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"
-
-    def _make_table(self) -> terminal.Table:
-        """Return the changes. Guests of one node that have the same change share a row."""
-        guests_by_change: dict[tuple[str, str], list[str]] = {}
-        for change in self.changes:
-            guests_by_change.setdefault((change.node, change.change), []).append(change.guest)
-        rows = [(node, ", ".join(guests), text) for (node, text), guests in guests_by_change.items()]
-        return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
 
     def _list_cut_off_but_not_revoked(self) -> list[Name]:
         """Return the guests that are cut off because the file lacks them, but aren't revoked, and so may return."""

@@ -1,0 +1,79 @@
+"""What an exit node lets its guests reach at the other nodes' public addresses.
+
+A guest arrives there from the exit node's address, which a firewall may trust. So the exit node applies each node's
+access rules on its behalf. `wesher-owner apply` tells it the addresses and the rules; nothing here comes from gossip.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import lru_cache
+from ipaddress import IPv4Address
+from typing import Annotated, Final
+
+from privhelper.addressing import Address
+from privhelper.options import AccessRule
+from wesher.common.access.rules import ALL_TRAFFIC, Ports, find_closed_ports, subtract_ports
+from wesher.common.config.options import parse_access_rules, parse_port
+from wesher.common.parsing.fields import make_pattern_validator
+
+DEFAULT_PUBLIC_PORTS: Final = ((80, 80), (443, 443))
+
+
+def _check_rules(text: str) -> str:
+    parse_access_rules(text)
+    return text
+
+
+_Port = Annotated[int, lambda number: parse_port(str(number))]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicAddress:
+    """One address of a node, at which a guest reaches the `public_ports`, and whatever the rules in `allow` open to it.
+
+    An address may be listed several times, as for nodes behind one router. A port then has to be open in each entry.
+    """
+
+    node: Annotated[str, make_pattern_validator("[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")]
+    address: Annotated[IPv4Address, IPv4Address]
+    allow: Annotated[str, _check_rules]
+    public_ports: tuple[tuple[_Port, _Port], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ExitFilter:
+    """The addresses that an exit node filters. It leaves all others open."""
+
+    entries: tuple[PublicAddress, ...] = ()
+
+    def find_open_ports(self, guest: str) -> dict[IPv4Address, Ports]:
+        """Return what the guest of this name reaches at each of the addresses. Port 0 stands for the protocols other
+        than TCP and UDP, as in rules.py."""
+        open_ports: dict[IPv4Address, Ports] = {}
+        for entry in self.entries:
+            closed_ports = _find_closed_ports(entry.allow, entry.public_ports, guest)
+            open_ports[entry.address] = subtract_ports(open_ports.get(entry.address, ALL_TRAFFIC), closed_ports)
+        return open_ports
+
+    def is_open(self, guest: str, address: Address, port: int) -> bool:
+        entries = tuple(entry for entry in self.entries if entry.address == address)
+        open_ports = ExitFilter(entries).find_open_ports(guest).values()
+        return not any(subtract_ports([(port, port)], ports) for ports in open_ports)
+
+    def restrict(self, entries: Iterable[PublicAddress]) -> "ExitFilter":
+        """Return the filter that closes whatever this one or the `entries` do."""
+        return ExitFilter(tuple(dict.fromkeys((*self.entries, *entries))))
+
+    def describe(self, address: IPv4Address) -> str:
+        """Return words such as `45.33.2.2 (db1)`."""
+        nodes = dict.fromkeys(entry.node for entry in self.entries if entry.address == address)
+        return f"{address} ({', '.join(nodes)})"
+
+
+_parse_rules: Final = lru_cache(maxsize=256)(parse_access_rules)
+
+
+@lru_cache(maxsize=4096)  # most nodes share their rules with others
+def _find_closed_ports(allow: str, public_ports: Ports, guest: str) -> Ports:
+    closed_ports = find_closed_ports(_parse_rules(allow), guest, AccessRule(""))
+    return subtract_ports(closed_ports, public_ports)
