@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from ipaddress import IPv4Address
 from typing import Final
 
 import pytest
@@ -88,3 +89,10 @@ def test_a_node_does_not_inherit_the_rights_of_a_revoked_guest(desk: Desk, *, is
     if not is_hub_down:
         assert "the node ci-7 would get" in desk.run("apply --yes").screen
     assert (db1.settings["WESHER_GUESTS"], db1.settings["WESHER_ALLOW"]) == ("", "anna:22")
+
+
+def test_a_hub_that_is_this_computer_needs_no_endpoint_if_it_has_one_public_address(desk: Desk) -> None:
+    desk.add_host("local", hostname="laptop", public_addresses=(IPv4Address("45.33.9.9"),))
+    desk.succeed("add laptop=local")
+    desk.succeed(f"guest add bob-phone --via laptop --public-key {encode_key(make_key())}")
+    assert 'guest-endpoint = "45.33.9.9:51821"' in desk.file.read_text()

@@ -425,9 +425,12 @@ def _check_is_no_member(name: str, facts: Mapping[str, Facts]) -> None:
 def _find_endpoint(host: Host, facts: Facts) -> Contact:
     """Return where devices can reach a node, going by its login. Raises CommandError if that doesn't tell.
 
-    ssh knows where the node is, unless it gets there through a jump host or a private network.
+    ssh knows where the node is, unless it gets there through a jump host or a private network. Only this computer's
+    word about its own address counts, because another node could send the devices anywhere.
     """
     address = find_public_address(host) or _find_public_hostname(host)
+    if host.login.is_local and len(facts.public_addresses) == 1:
+        address = str(facts.public_addresses[0])
     if not address:
         raise CommandError(
             f"cannot tell where devices reach {host.name}; pass its public address or name to --endpoint"

@@ -230,3 +230,4 @@ def close_new_addresses(session: Session, file: MeshFile, facts: Mapping[str, Fa
     terminal.say(exits.describe_closing())
     if exits.list_unfinished(exits.close()):
         raise CommandError("an exit still lets guests reach the new nodes' public addresses; see: wesher-owner plan")
+    exits.finish()  # an address that another node has already closes nothing, but is recorded too
