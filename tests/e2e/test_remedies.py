@@ -83,6 +83,21 @@ def test_each_restart_that_a_remedy_names_helps(make_lab: Callable[[int], Lab]) 
     assert_whole(first, second)
 
 
+@pytest.mark.cures("OTHER_NET")
+def test_a_node_that_joins_with_another_net_is_told_the_right_one(make_lab: Callable[[int], Lab]) -> None:
+    """Two newcomers have the same mistake, and so outnumber the mesh."""
+    nodes = make_lab(3).nodes
+    first = RemedyFollower(nodes[0], "--overlay-net", "10.70.16.0/20")
+    newcomers = [RemedyFollower(node, "--join", nodes[0].address) for node in nodes[1:]]
+    lines = [newcomer.find(expect(Fault.OTHER_NET, name=nodes[0].name)) for newcomer in newcomers]
+    assert "10.0.0.0/8" not in first.node.wesher("status", "--check", check=False).stdout
+
+    for newcomer, line in zip(newcomers, lines, strict=True):
+        newcomer.follow(line)
+        assert newcomer.options["--overlay-net"] == "10.70.16.0/20"
+    assert_whole(first, *newcomers)
+
+
 @pytest.mark.cures("RENAMED")
 def test_members_that_have_another_name_or_address_come_back(make_lab: Callable[[int], Lab]) -> None:
     """A host was renamed. Later, all machines of a site get new addresses and lose their state. All are on one link, so

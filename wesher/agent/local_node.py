@@ -98,6 +98,7 @@ def encode_own_metadata(
         networks=tuple(subnets),
         alternate_addr=alternate_ip,
         unanswered=unanswered,
+        overlay_net=None if session.pinned.owners else session.pinned.overlay_net,
     )
     encoded = encode(meta)
     if len(encoded) <= MAX_SENT_META_BYTES:

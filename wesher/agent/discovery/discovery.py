@@ -21,6 +21,7 @@ from wesher.agent.discovery.reconnect import Reconnector
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.backoff import Backoff, RetrySchedule
 from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.other_net import describe_other_net
 from wesher.agent.swim.event import (
     Event,
     MemberEvicted,
@@ -58,6 +59,7 @@ class MemberDiscovery:
         self._is_bound_to_all = ip_address(config.bind_addr).is_unspecified
         self._has_join_contacts = bool(config.join)
         self._node = node
+        self._local_node = local_node
         self._known_nodes = known_nodes
 
         self._cluster_join = ClusterJoin(
@@ -91,7 +93,8 @@ class MemberDiscovery:
         return self._cluster_join.contact_fault is Fault.NOT_ACCEPTED and not self._node.has_live_others()
 
     def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
-        """Return the encoded faults for contacts that don't answer, don't accept this node, or are this node itself.
+        """Return the encoded faults for contacts that don't answer, don't accept this node, have another overlay net,
+        or are this node itself.
 
         `is_refusal_explained` means that the caller already reports why the contacts don't accept this node. The fault
         NOT_ACCEPTED would add nothing to that, and is left out.
@@ -106,6 +109,11 @@ class MemberDiscovery:
             if cluster_join.self_contacts:
                 problems.append(Fault.JOINS_ITSELF.encode(encode_names(cluster_join.self_contacts)))
             problems += self._describe_missing_contacts()
+
+            pinned = self._local_node.session.pinned
+            others = [member for member in self._node.members() if member.is_live and member.name != pinned.node_name]
+            if other_net := describe_other_net(pinned.overlay_net, others, cluster_join.contact_endpoints):
+                problems.append(other_net)
         return problems
 
     def _expects_answers(self) -> bool:

@@ -23,6 +23,8 @@ that use the other. This module reads both, and writes whichever the caller choo
     kind 5              the subnets that the node advertises (advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
     kind 7              a bitmap of the peers that don't answer its handshakes (mesh/unanswered.py), u64 big-endian
+    kind 8              the prefix length of the node's overlay net, u8. Only nodes without an owner have this field,
+                        because a certificate is only valid in one net
 
 Flag bit 0 means that the node relays packets between hidden members (agent/relay/forwarding.py), and bit 1 that it
 accepts tunnels over TCP (agent/relay/carriers.py).
@@ -46,7 +48,7 @@ import struct
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_network
 
 from privhelper.addressing import MAX_ATTEMPT, Network
 from privhelper.owner import PROOF, Proof, list_revocable_keys
@@ -79,6 +81,7 @@ _VERSION_KIND = 4
 _SUBNETS_KIND = 5
 _ALTERNATE_ADDR_KIND = 6
 _UNANSWERED_KIND = 7
+_OVERLAY_NET_KIND = 8
 _VERSION_TEXT = re.compile(rf"[0-9A-Za-z.+~_-]{{1,{MAX_VERSION_CHARS}}}")
 _U8_MAX = 0xFF
 _U32_MAX = 0xFFFF_FFFF
@@ -161,6 +164,7 @@ class NodeMeta:
         networks            the subnets that it advertises
         alternate_addr      its public address in the other IP version; None if it has none
         unanswered          the field of kind 7, or 0
+        overlay_net         the net that `overlay_addr` is from; None if the node doesn't say
 
     Other values raise ValueError."""
 
@@ -175,6 +179,7 @@ class NodeMeta:
     networks: tuple[AdvertisedSubnet, ...] = ()
     alternate_addr: IPv4Address | IPv6Address | None = None
     unanswered: int = 0
+    overlay_net: Network | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError if a field is invalid. Each message states the rule that was broken."""
@@ -199,7 +204,7 @@ class NodeMeta:
         """Return whether any of the fields after `claim` is set."""
         if self.key_fingerprints or self.networks or self.unanswered:
             return True
-        values = (self.version, self.certificate, self.local_addr, self.alternate_addr)
+        values = (self.version, self.certificate, self.local_addr, self.alternate_addr, self.overlay_net)
         return any(value is not None for value in values)
 
     @property
@@ -348,6 +353,8 @@ def _encode_fields(meta: NodeMeta) -> bytes:
         values[_ALTERNATE_ADDR_KIND] = meta.alternate_addr.packed
     if meta.unanswered:
         values[_UNANSWERED_KIND] = meta.unanswered.to_bytes(UNANSWERED_SIZE)
+    if meta.overlay_net is not None:
+        values[_OVERLAY_NET_KIND] = bytes([meta.overlay_net.prefixlen])
 
     return b"".join(bytes([kind, len(value)]) + value for kind, value in values.items())
 
@@ -549,6 +556,10 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
     if certificate is not None and not _is_certificate_size_valid(certificate):
         certificate = None
     unanswered = fields.get(_UNANSWERED_KIND, b"")
+    prefix_length = fields.get(_OVERLAY_NET_KIND, b"")
+    overlay_net = None
+    if len(prefix_length) == 1 and prefix_length[0] <= meta.overlay_addr.max_prefixlen:
+        overlay_net = ip_network((meta.overlay_addr, prefix_length[0]), strict=False)
 
     return replace(
         meta,
@@ -559,6 +570,7 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
         networks=decode_subnets(fields.get(_SUBNETS_KIND, b""), meta.overlay_addr.version),
         alternate_addr=_parse_address_field(fields.get(_ALTERNATE_ADDR_KIND, b"")),
         unanswered=int.from_bytes(unanswered) if len(unanswered) == UNANSWERED_SIZE else 0,
+        overlay_net=overlay_net,
     )
 
 
