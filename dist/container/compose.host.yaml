@@ -14,7 +14,7 @@ x-confined: &confined
 
 x-settings: &settings
   WESHER_JOIN: ${WESHER_JOIN?set it in dist/container/.env, to an existing node or to nothing for a new mesh}
-  WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
+  WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:?set it in dist/container/.env, to the net of the mesh (10.0.0.0/8 if it has never set one), or to a narrow one such as 10.70.0.0/16 for a new mesh}
   WESHER_OWNER: ${WESHER_OWNER:-}
   # The names are missing while the helper restarts, so they need a domain that the DNS doesn't answer.
   # It is only added to node names without a dot, and the other nodes get no name.

@@ -37,7 +37,8 @@ def prepare(host: ContainerdMachine, db1: Node) -> None:
     start(db1)
     _, directory, hosts, key, _ = list_commands("compose.yaml")
     host.run(f"{directory}\n{hosts}\necho {CLUSTER_KEY_TEXT} | {key}")
-    host.write(".env", "WESHER_NODE_NAME=app1\nWESHER_JOIN=db1\nCOMPOSE_PROFILES=wireguard-go\n")
+    settings = "WESHER_NODE_NAME=app1\nWESHER_JOIN=db1\nWESHER_OVERLAY_NET=10.0.0.0/8\n"
+    host.write(".env", f"{settings}COMPOSE_PROFILES=wireguard-go\n")
     for compose in (SIDECAR, HOST):
         assert "dist/container/.env" in host.attempt(f"{compose} up -d").stderr, "a misplaced file is noticed"
     host.run("mv .env dist/container")
