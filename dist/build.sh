@@ -340,6 +340,16 @@ lay_out_package() {
   find . -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
 }
 
+# Print the script that runs before a package in the format $1 is unpacked. It has to bring along the parser for the
+# settings file, and the names of the variables, which come from the options' table.
+print_preinst() {
+  local variables
+  variables=$(run_python -c 'from wesher.common.service.instance import OPTIONS_BY_VARIABLE as v; print(*v)')
+  { cat "$checkout/wesher/common/config/env_file.py" &&
+    sed "s/@VARIABLES@/$variables/" "$checkout/dist/release/check-settings.py"; } >"$work/check-settings.py"
+  sed -e "s/@FORMAT@/$1/" -e "/^@CHECK_SETTINGS@\$/{r $work/check-settings.py" -e 'd}' "$checkout/dist/release/preinst.sh"
+}
+
 pack_deb() {
   lay_out_package "$1" deb
   mkdir DEBIAN
@@ -356,7 +366,7 @@ Description: $summary
  This package is distributed under the GPL 3; see its copyright file.
 TEXT
   script() { printf '#!/bin/sh\nset -e\n%s\n' "$2" | install /dev/stdin "DEBIAN/$1"; }
-  script preinst "$(sed s/@FORMAT@/deb/ "$checkout/dist/release/preinst.sh")"
+  script preinst "$(print_preinst deb)"
   script postinst "[ \$1 != configure ] || $home/bin/wesher service install --package"
   # If no other package owns /opt, dpkg deletes it along with the last file there, and a symbolic link in any case.
   script prerm "[ \$1 = remove ] || exit 0
@@ -385,7 +395,7 @@ $(<"$checkout/dist/release/copyright")
 %install
 cp -a $work/root/. %{buildroot}
 %pre
-$(sed s/@FORMAT@/rpm/ "$checkout/dist/release/preinst.sh")
+$(print_preinst rpm | sed s/%/%%/g)
 %post
 $home/bin/wesher service install --package
 %preun

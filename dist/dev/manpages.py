@@ -93,7 +93,8 @@ has found a problem.
 .SH FILES
 .TP
 .I /etc/default/wesher
-Variables for the services. Each additional mesh has /etc/default/wesher\-INTERFACE.
+Variables for the services, as NAME=VALUE without export. With a mistake in it, they use the last good settings.
+Each additional mesh has /etc/default/wesher\-INTERFACE.
 .TP
 .I /var/lib/wesher/INTERFACE.json
 The cluster key and the known nodes. With this file, a restart needs no option.

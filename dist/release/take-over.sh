@@ -79,6 +79,13 @@ options_in() {
   done
 }
 
+# Fail if this wesher would refuse the settings, which it would only find out once the Go wesher has stopped.
+check_settings() {
+  local problem
+  problem=$("$(dirname "$0")/bin/wesher" service load wesher 2>&1) ||
+    fail "${problem#wesher: error: }. Nothing was changed"
+}
+
 # Fail if a manually started Go wesher is running, because it would hold on to the port and the interface.
 check_not_running() {
   local main exe
@@ -108,6 +115,7 @@ check() {
   [[ -d /run/systemd/system ]] ||
     fail "the Go wesher is a systemd service, but systemd is not running; try again on the booted system"
   check_unit
+  check_settings
   check_not_running
   check_places "${found[@]}"
 }
@@ -175,7 +183,7 @@ take_over() {
 # Print the name of the interface. Like systemd, use the last value in the file, with or without quotes.
 interface_name() {
   local name
-  name=$(sed -n 's/\r$//; s/^[[:space:]]*WESHER_INTERFACE=//p' "$defaults" 2>/dev/null | tail -n 1 |
+  name=$(sed -n 's/\r$//; s/^[[:space:]]*WESHER_INTERFACE[[:space:]]*=//p' "$defaults" 2>/dev/null | tail -n 1 |
     xargs -r printf %s 2>/dev/null || true)
   echo "${name:-wgoverlay}"
 }

@@ -38,6 +38,7 @@ UNCONFINED_COMMANDS = {
     "/bin/sh -c 'PATH=/usr/bin:/bin; [ $SERVICE_RESULT = success ]": "writes to /run itself",
     "/bin/sh /usr/lib/wesher/guard-rules ": "reads the helper's settings, without following a link",
     "/usr/bin/wesher service refresh %n": "follows no link in the agent's directory, and writes as the helper's user",
+    "/usr/bin/wesher service load wesher": "reads root's settings, and writes to /run itself",
     "sh -c 'grep -Eqs ": "reads root's settings, and only lists the watcher's files",
     "chmod g+w /run/wesher.gateway\n": "changes the directory itself, which only root can replace",
 }

@@ -9,7 +9,9 @@ from typing import Any
 
 from tests.deploy.machine import Machine
 from tests.lab import until
+from wesher.common.config.changes import NEW_MESH_MARK, append_marked
 from wesher.common.rpc.protocol import Guest, ServeGuests, encode
+from wesher.common.service.instance import read_variables
 from wesher.common.wording.text import Name
 
 HELPER, AGENT = "wesher-privhelper.service", "wesher.service"
@@ -62,9 +64,19 @@ def connect(machine: Machine) -> None:
     machine.run_ok("sh", "-ec", _NETWORK)
 
 
+def keep_default_net(machine: Machine) -> None:
+    """Have a new mesh take 10.0.0.0/8, like the lab's nodes and owners, as if the service had chosen that."""
+    path = "/etc/default/wesher"
+    text = machine.run("cat", path).out
+    if "WESHER_OVERLAY_NET" not in read_variables(text):
+        new_text = append_marked(text, NEW_MESH_MARK, "WESHER_OVERLAY_NET=10.0.0.0/8")
+        machine.run_ok("sh", "-c", f"cat >{path}", stdin=new_text)
+
+
 def start_pair(machine: Machine) -> None:
     """Start the two services like an operator whose kernel may have no WireGuard."""
     connect(machine)
+    keep_default_net(machine)
     machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
     machine.run_ok("systemctl", "enable", "--now", "wesher")
 

@@ -44,7 +44,6 @@ def machines(lab: Lab, factory: MachineFactory, releases: Path) -> Iterator[dict
         for machine in made.values():
             machine.write("/usr/local/bin/sudo", SUDO, "755")
             run(machine, pages.GET_STARTED.find("sudo sh wesher-"))
-        run(made["db1"], pages.GET_STARTED.find("sudo wesher set overlay-net="))
         yield made
 
 
@@ -63,7 +62,7 @@ def await_mesh(machines: dict[str, Machine]) -> None:
 def test_a_mesh_is_started_upgraded_and_left(machines: dict[str, Machine]) -> None:
     db1, web1, ci = machines.values()
     run(db1, pages.GET_STARTED.find("sudo systemctl enable"))
-    assert all(" is in the mesh: 10.70." in line for line in join_all(machines))
+    assert all(" is in the mesh: 10." in line for line in join_all(machines))
     await_mesh(machines)
     assert "mesh of 3: 3 alive" in run(ci, pages.GET_STARTED.find("wesher status\n"))
     assert "BROKEN" not in run(ci, pages.GET_STARTED.find("sudo wesher why"))

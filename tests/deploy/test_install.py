@@ -176,7 +176,7 @@ def test_an_upgrade_does_not_restart_a_node_whose_settings_have_a_mistake(instal
     installed.run_ok("sh", "-c", "echo WESHER_MTU=abc >>/etc/default/wesher")
     done = way.install(installed, LATER)
     assert done.status == (1 if way is RUN else 0)
-    assert "wesher.service would not start again (mtu: " in done.err
+    assert re.search(r"wesher.service would refuse its settings: /etc/default/wesher, line \d+: mtu: ", done.err)
     assert status(installed)["version"] == f"{NOW}-1"
 
 

@@ -65,6 +65,6 @@ def test_where_the_units_cannot_run_join_prints_a_command_that_works(machine: Ma
         until(lambda: status(member), 10, "the first node is up")
 
         said = machine.run_ok("wesher", "join", stdin=member.wesher("invite").stdout)
-        assert said.endswith("\n    sudo sh -ac '. /etc/default/wesher; exec wesher'\n")
+        assert said.endswith("\n    sudo wesher service run\n")
         machine.run_ok("sh", "-c", f"{said.splitlines()[-1]} >/run/wesher.log 2>&1 &")
         await_mesh(machine, member, "by hand")

@@ -89,7 +89,7 @@ def test_the_helper_outlives_a_crash_a_plain_restart_and_a_mistake_in_the_settin
     apply(machine, "WESHER_RETAIN_FAILED=60")
 
     machine.write("/etc/default/wesher", "WESHER_MTU=large\n")
-    assert machine.run("systemctl", "restart", "wesher").status != 0
+    machine.run_ok("systemctl", "restart", "wesher")  # with the last good settings
     assert main_pid(machine, HELPER) == helper
 
 
@@ -127,6 +127,7 @@ def test_a_second_mesh_cannot_take_the_helpers_name(machine: Machine) -> None:
 
 
 def test_restarting_the_helper_brings_back_an_agent_that_had_failed(machine: Machine) -> None:
+    machine.run_ok("rm", "/etc/default/wesher.last-good")
     machine.write("/etc/default/wesher", "WESHER_CLUSTER_PORT=many\n")
     assert machine.run("systemctl", "restart", "wesher").status != 0
     machine.write("/etc/default/wesher", "WESHER_MTU=1300\n")

@@ -118,7 +118,7 @@ def mesh(machines: Mesh) -> Iterator[Mesh]:
     settings = machines.server.run_ok("wesher", "set")
     yield machines
     assert machines.server.run_ok("wesher", "set") == settings
-    assert machines.server.run_ok("sh", "-c", f"ls {SETTINGS}*") == f"{SETTINGS}\n"
+    assert machines.server.run_ok("sh", "-c", f"ls {SETTINGS}*") == f"{SETTINGS}\n{SETTINGS}.last-good\n"
 
 
 def is_healthy(machine: Machine) -> bool:
@@ -412,6 +412,7 @@ def test_a_refusal_or_a_full_disk_changes_nothing_and_a_broken_file_can_be_repai
 
     assert "cannot serve metrics at [::1]:1" in machine.run("wesher", "set", "metrics=[::1]:1").err
 
+    machine.run_ok("rm", f"{SETTINGS}.last-good")
     machine.write(SETTINGS, "WESHER_CLUSTER_PORT=many\n")
     assert machine.run("systemctl", "restart", "wesher").status != 0
     assert machine.run_ok("wesher", "set", "cluster-port=").endswith(".service\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.deploy.machine import Machine
-from tests.deploy.mesh import AGENT, HELPER, connect, main_pid, start_pair, start_peer, status
+from tests.deploy.mesh import AGENT, HELPER, connect, keep_default_net, main_pid, start_pair, start_peer, status
 from tests.deploy.releases import ROOT, assert_one_error
 from tests.lab import until
 
@@ -157,6 +157,7 @@ def test_the_service_announces_the_address_at_which_others_reach_it(machine: Mac
     connect(machine)
     machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
     assert "192.168.77.1 is advertised" in machine.run_ok("wesher", "check", "--unit", "wesher")
+    keep_default_net(machine)
     machine.run_ok("systemctl", "enable", "--now", "wesher")
     start_peer(machine)
     assert "192.168.77.1:7946" == status(machine)["node"]["gossip_addr"]

@@ -37,7 +37,6 @@ class Guide:
 
 def follow_quick_start(world: World) -> None:
     first, *others = world.computers.values()
-    first.run(pages.GET_STARTED.find("sudo wesher set overlay-net="))
     first.run(pages.GET_STARTED.find("sudo systemctl enable --now wesher"))
     token = _invite(world, first, "sudo wesher invite")
     for computer in others:

@@ -89,7 +89,7 @@ def list_next_steps() -> list[str]:
     if is_unbooted_image():
         return [
             "systemd isn't running. If this is an image, boot it and then run:  sudo wesher join",
-            f"To run wesher without systemd:  {make_start_command(SETTINGS_FILE)}",
+            f"To run wesher without systemd:  {make_start_command()}",
         ]
 
     if can_run_services():
@@ -97,16 +97,12 @@ def list_next_steps() -> list[str]:
             return []
         start = "sudo systemctl enable --now wesher"
     else:
-        start = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
+        start = f"{make_start_command()}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
 
     has_state_file = any(Path("/var/lib/wesher").glob("*.json"))
     if has_state_file:
         return [f"To rejoin the mesh, if wesher isn't running:  {start}"]
-    return [
-        "To join a mesh:      sudo wesher join",
-        "To start a new one:  sudo wesher set overlay-net=10.70.0.0/16  # or any range that you don't use",
-        f"                     {start}",
-    ]
+    return ["To join a mesh:      sudo wesher join", f"To start a new one:  {start}"]
 
 
 def _check_location(release: str, *, is_packaged: bool) -> None:
@@ -161,7 +157,7 @@ def _choose_services_to_restart(release: str, *, is_packaged: bool) -> dict[str,
     if not mistake:
         return outdated
     if not is_packaged:
-        raise UserError(f"{mistake}, and try again; nothing was changed")
+        raise UserError(f"{mistake}. Nothing was changed")
     warn(f"{mistake}. Until then, the previous version keeps running")
     return {}
 

@@ -17,8 +17,15 @@ from wesher.common.host.files import read_text
 from wesher.common.host.programs import ProgramResult, find_program, run_program
 from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
-from wesher.common.service.instance import Instance
-from wesher.common.service.systemd import NoUnit, has_systemd, is_unbooted_image, read_service, show_unit
+from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
+from wesher.common.service.systemd import (
+    BadEnvironmentFile,
+    NoUnit,
+    has_systemd,
+    is_unbooted_image,
+    read_service,
+    show_unit,
+)
 
 _AGENT: Final = re.compile(r"wesher(@.+)?\.service")
 _HELPERS: Final = ("wesher-privhelper*",)
@@ -92,14 +99,20 @@ def _find_running_program(pid: str) -> str:
 
 
 def find_mistake_in_settings(units: Iterable[str]) -> str:
-    """Return why one of the running units would fail to restart, or "". A file may have been edited since the start."""
-    for unit in filter(_AGENT.fullmatch, units):
+    """Return why one of the running `units`, or an agent that starts at boot, would refuse its settings, or "". A file
+    may have been edited since the start, and an older release may have overlooked a mistake."""
+    enabled_units = [link.name for link in _find_boot_links("wesher*.service")]
+    for unit in filter(_AGENT.fullmatch, dict.fromkeys([*units, *enabled_units])):
+        path = Instance.of_unit(unit).settings_file
         try:
+            read_env_file(path)
             check_settings(read_service(unit).variables)
+        except (BadSettingsFile, BadEnvironmentFile) as error:
+            return f"{unit} would refuse its settings: {error}"
         except NoUnit:
             continue
         except ValueError as error:
-            return f"{unit} would not start again ({error}); correct that in {Instance.of_unit(unit).settings_file}"
+            return f"{unit} would not start again ({error}); correct that in {path}"
     return ""
 
 

@@ -51,6 +51,8 @@ def shut_down(release: str) -> None:
         shutil.rmtree(directory, ignore_errors=True)
     for note in Path("/run").glob("wesher-block*.failed"):
         note.unlink()
+    for settings_copy in (*Path("/run").glob("wesher*.settings*"), *Path("/etc/default").glob("wesher*.last-good*")):
+        settings_copy.unlink()
     with suppress(OSError):  # other tunnels may have their sockets here
         os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it
         os.rmdir("/run/wireguard")

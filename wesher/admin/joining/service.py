@@ -29,6 +29,7 @@ from wesher.common.service.systemd import (
     can_run_services,
     has_systemd,
     is_installed,
+    list_environment_files,
     read_service,
     systemctl,
 )
@@ -69,7 +70,7 @@ class InstalledService:
             user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
         except (NoUnit, BadUsers) as error:
             raise CommandError(str(error)) from None
-        last_file, _is_optional = unit.settings["EnvironmentFiles"][-1]
+        last_file = list_environment_files(unit.settings)[-1]
         return cls(name, unit, os.path.realpath(last_file), user)
 
     def get_option(self, variable: str) -> str:

@@ -13,17 +13,17 @@ from ipaddress import ip_network
 from typing import Final
 
 from wesher.common.admission.token import Invitation
-from wesher.common.config.changes import JOIN_MARK
+from wesher.common.config.changes import ANY_MARK, JOIN_MARK
 from wesher.common.config.options import DAEMON_OPTIONS, NODE_NAME_OPTION, OPTIONS_BY_NAME, describe_value
 from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import SETTINGS_FILE, read_variables
 
 _OPTIONS: Final = {option.env_var: option for option in (*DAEMON_OPTIONS, NODE_NAME_OPTION)}
 
-_PAIR: Final = re.compile(rf"^{JOIN_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
+_PAIR: Final = re.compile(rf"^{ANY_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
 """An assignment below the comment that repeats it. Group 1 is the assignment, and group 2 its variable."""
 
-_HEAD: Final = rf"\A(?:(?!{JOIN_MARK})#.*\n)*"
+_HEAD: Final = rf"\A(?:(?!{ANY_MARK})#.*\n)*"
 """The leading comments stay on top, because a purge recognises the packaged file by its first line."""
 
 _PRIVATE_NETS: Final = tuple(

@@ -9,28 +9,53 @@ Every start of the service imports this module, so keep its imports light.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 
-from wesher.common.host.files import prepare_file, read_text, sync_directory, umask
-from wesher.common.service.instance import Instance
+from wesher.common.host.files import prepare_file, read_text, sync_directory, umask, write_file
+from wesher.common.output.messages import warn
+from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
+
+
+@contextmanager
+def hold_lock(path: str, on_wait: Callable[[], None] | None) -> Iterator[None]:
+    """Lock the file `path`. If another process has it, call `on_wait` and wait, or without one, raise
+    BlockingIOError."""
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)  # whoever can open the file can hold its lock
+    try:
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if on_wait is None:
+                raise
+            on_wait()
+            fcntl.flock(fd, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(fd)
 
 
 @dataclass(frozen=True, slots=True)
 class SettingsFile:
-    """A settings file and its lock. The methods raise OSError. Hold the lock to call those that change anything."""
+    """A settings file, its lock, and the instance that keeps its last good text, if any. The methods raise OSError.
+    Hold the lock to call those that change the file."""
 
     path: str
     lock_path: str
+    instance: Instance | None = None
 
     @classmethod
     def of_service(cls, unit: str) -> SettingsFile:
         """Return the file of `wesher` or `wesher@NAME`. Raises CommandError for any other service."""
         instance = Instance.of_unit(unit)
-        return cls(os.path.realpath(instance.settings_file), instance.lock_file)
+        path = instance.settings_file
+        if os.path.exists(path):  # a broken link is a mistake, which must not pass for a missing file
+            path = os.path.realpath(path)
+        return cls(path, instance.lock_file, instance)
 
     @property
     def _previous(self) -> str:
@@ -40,26 +65,21 @@ class SettingsFile:
     def is_on_trial(self) -> bool:
         return os.path.exists(self._previous)
 
-    @contextmanager
-    def locked(self, on_wait: Callable[[], None] | None) -> Iterator[None]:
-        """Hold the lock. If another process has it, call `on_wait` and wait, or without one, raise BlockingIOError."""
-        fd = os.open(self.lock_path, os.O_WRONLY | os.O_CREAT, 0o600)  # whoever can open the file can hold its lock
-        try:
-            try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                if on_wait is None:
-                    raise
-                on_wait()
-                fcntl.flock(fd, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(fd)
+    def locked(self, on_wait: Callable[[], None] | None) -> AbstractContextManager[None]:
+        """Hold the lock, as `hold_lock` does."""
+        return hold_lock(self.lock_path, on_wait)
 
     def read(self) -> str:
         return read_text(self.path)
 
     def write(self, text: str) -> None:
+        """Replace the file for good. The last good copy follows, or a later mistake could bring old rules back. A node
+        that has never started gets none, so that its first start can't use anything but the file."""
+        self._replace(text)
+        if self.instance is not None and os.path.exists(self.instance.last_good_file):
+            self.save_as_last_good()
+
+    def _replace(self, text: str) -> None:
         with umask(0o022):
             os.makedirs(os.path.dirname(self.path), exist_ok=True)
         with prepare_file(self.path, text) as replace:
@@ -68,7 +88,7 @@ class SettingsFile:
 
     def begin_trial(self, text: str) -> None:
         """Write `text`, but keep the present file for `restore`."""
-        self.write(self.read())  # creates the file if it is missing
+        self._replace(self.read())  # creates the file if it is missing
         with prepare_file(self.path, text) as replace:
             os.link(self.path, self._previous)
             self._sync()
@@ -87,8 +107,34 @@ class SettingsFile:
     def end_trial(self) -> None:
         """Make the present file final."""
         self._sync()
+        self.save_as_last_good()
         os.unlink(self._previous)
         self._sync()
+
+    def save_as_last_good(self) -> None:
+        """Copy the file, unless it has a mistake. This only warns if it fails, and then leaves no copy rather than an
+        outdated one, whose rules may admit somebody who has since been removed."""
+        if self.instance is None:
+            return
+        path = self.instance.last_good_file
+        try:
+            text = read_env_file(self.instance.settings_file)
+        except BadSettingsFile:
+            return
+
+        content = text.encode("utf-8", "surrogateescape")
+        try:
+            if os.path.exists(path) and read_text(path) == text:
+                return
+            try:
+                write_file(path, content)
+            except OSError:  # on a full disk, deleting the outdated copy also makes room for the new one
+                with suppress(FileNotFoundError):
+                    os.unlink(path)
+                write_file(path, content)
+        except OSError as error:
+            if error.errno not in (errno.EROFS, errno.ENOENT):  # then there is no file that anybody could edit
+                warn(f"cannot write {path}: {error.strerror}; a mistake in {self.path} would now stop this node")
 
     def _sync(self) -> None:
         sync_directory(os.path.dirname(self.path))

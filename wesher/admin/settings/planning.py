@@ -53,8 +53,8 @@ from wesher.common.host.files import read_text
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError, NeedsForce, UserError
-from wesher.common.service.instance import Settings, read_variables
-from wesher.common.service.systemd import Service, can_run_services, is_installed, read_service
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, Settings, check_env_text, read_env_file, read_variables
+from wesher.common.service.systemd import Service, can_run_services, is_installed, list_environment_files, read_service
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError
 from wesher.gateway.guests import Guest, read_guests, read_port, select_rules
@@ -116,10 +116,11 @@ def plan_changes(
     `from_mesh_file` has all the settings that a mesh file gives this node, or is None if no mesh file is being applied.
     A setting that came from an earlier mesh file, and is missing from this one, returns to its default.
 
-    Raises ValueError for invalid settings, and CommandError if the service wouldn't take them from `file`.
+    Raises ValueError for invalid settings, BadSettingsFile for a mistake in `file` that they don't correct, and
+    CommandError if the service wouldn't take them from there.
     """
+    old_text = read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE)
     service = find_service(unit)
-    old_text = file.read()
     settings = read_settings(service, file)
 
     # The settings file has a comment that marks which of its variables came from a mesh file.
@@ -134,7 +135,10 @@ def plan_changes(
 
     if service is not None:
         refuse_overridden(service, file, all_changes)
+    check_env_text(file.path, old_text, unchecked=all_changes)
     options = check_changes(settings.variables, all_changes)
+    new_text = mark(apply_changes(old_text, all_changes), new_marked)
+    check_env_text(f"{file.path} after this change", new_text)  # a line may have moved up to a backslash
 
     # A token's certificate is long, and has to fit in the node's metadata together with the routes.
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
@@ -147,7 +151,7 @@ def plan_changes(
         settings=settings,
         options=options,
         changes=_list_planned_changes(settings, all_changes, with_new_origin),
-        text=mark(apply_changes(old_text, all_changes), new_marked),
+        text=new_text,
     )
 
 
@@ -374,17 +378,22 @@ def _warn_of_unmatched_rules(
 
 def _warn_of_closed_ports(rules: Sequence[AccessRule], old: Settings, overlay_addr: Address) -> Iterator[str]:
     """Yield a warning if the new `rules` close listening ports, other than those of wesher and of a DHCP client."""
-    wesher_ports = {old.parse("cluster-port"), old.parse("wireguard-port"), read_port(read_text(GUESTS_FILE))}
+    wesher_ports = {
+        old.parse_if_valid("cluster-port"),
+        old.parse_if_valid("wireguard-port"),
+        read_port(read_text(GUESTS_FILE)),
+    }
     listening = {protocol: ports - wesher_ports for protocol, ports in list_listening_ports(overlay_addr).items()}
     listening["udp"] -= set(_DHCP_CLIENT_PORTS)
-    if closed := describe_closed_ports(old.parse("allow") or (), rules, listening):
+    if closed := describe_closed_ports(old.parse_if_valid("allow") or (), rules, listening):
         yield f"these rules close listening ports to every other node: {', '.join(closed)}"
 
 
 def find_service(unit: str) -> Service | None:
-    """Return systemd's service `unit`, or None if wesher has to be started by hand on this host."""
+    """Return systemd's service `unit`, or None if wesher has to be started by hand on this host. It has the values in
+    the settings file even if they are invalid, so that they can be corrected."""
     if can_run_services() and is_installed(unit):
-        return read_service(unit)
+        return read_service(unit, unchecked=OPTIONS_BY_VARIABLE)
     return None
 
 
@@ -403,7 +412,7 @@ def refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str
     # A variable may also be set by an argument, by a unit's Environment=, or by another environment file.
     set_elsewhere = set(service.arguments)
     for unit in units:
-        paths = [os.path.realpath(path) for path, _ in unit["EnvironmentFiles"]]
+        paths = [os.path.realpath(path) for path in list_environment_files(unit)]
         if file.path not in paths:
             raise CommandError(f"{unit['Id']} does not read {file.path}; see: systemctl cat {unit['Id']}")
 

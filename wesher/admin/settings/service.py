@@ -135,7 +135,7 @@ def settle_trial(unit: str, report: Callable[[str], None]) -> None:
 def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
     """Clean up after a trial of new settings whose process has died. This runs as a step in the start of `unit`.
 
-    The unit needs no restart, because systemd rereads the settings file for each step of the start.
+    The unit needs no restart, because its settings are loaded afterwards (loading.py).
     """
     # There is nothing to undo if the trial is still running and holds the lock (BlockingIOError), or if the
     # administrator wrote this unit, which then has no settings file of ours (CommandError).
@@ -155,11 +155,11 @@ def _roll_back_at_start(unit: str, file: SettingsFile, report: Callable[[str], N
     with file.locked(on_wait=None):
         if file.is_on_trial:  # the trial may have ended before we had the lock
             _restore(file, report)
-            _rerun_earlier_units(unit)
+            rerun_earlier_units(unit)
             file.end_trial()
 
 
-def _rerun_earlier_units(unit: str) -> None:
+def rerun_earlier_units(unit: str) -> None:
     """Run the gateway's and the egress unit again, because they have already run with the wrong settings."""
     systemctl("start", "--no-block", GATEWAY_UNIT)
     egress = Instance.of_unit(unit).get_unit("egress")

@@ -13,10 +13,12 @@ import click
 
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import IdentityRecord
-from wesher.admin.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
+from wesher.admin.settings.loading import load_settings, prepare_agent_start, run_by_hand
+from wesher.admin.settings.service import rerun_earlier_units, undo_abandoned_trial, undo_abandoned_trial_at_start
 from wesher.common.host.release import find_release
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import UserError
+from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
 from wesher.launcher.egress_unit import confine_agent
@@ -27,6 +29,21 @@ from wesher.launcher.units import block_known_addresses, refresh_helper, remove_
 @click.group(hidden=True)
 def service() -> None:
     """Run a step of the systemd units or of an installer."""
+
+
+@service.command()
+@click.argument("unit")
+def load(unit: str) -> None:
+    """Hand UNIT's settings, or its last good ones, to systemd."""
+    load_settings(Instance.of_unit(unit))
+
+
+@service.command()
+def run() -> None:
+    """Start the daemon with the settings file, without systemd."""
+    if os.geteuid() != 0:
+        raise UserError("this needs root; use sudo")
+    run_by_hand(_echo_if_possible)
 
 
 @service.command()
@@ -44,8 +61,11 @@ def names() -> None:
 @service.command()
 @click.argument("unit")
 def refresh(unit: str) -> None:
-    """Restart UNIT's helper if it has failed or is out of date."""
+    """Load UNIT's settings, and restart its helper if need be."""
     undo_abandoned_trial_at_start(unit, click.echo)
+    has_new_net = prepare_agent_start(unit, click.echo)
+    if has_new_net:
+        rerun_earlier_units(unit)
     refresh_helper(unit, click.echo)
 
 

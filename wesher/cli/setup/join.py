@@ -58,13 +58,13 @@ from wesher.cli.setup.secret import read_secret
 from wesher.cli.terminal import say, show
 from wesher.common.access.ingress import Ingress
 from wesher.common.admission.token import Invitation, decode_token, is_token
+from wesher.common.config.changes import NEW_MESH_MARK
 from wesher.common.config.options import describe_value, parse_cluster_key, parse_join, parse_owners
 from wesher.common.host.clock import seconds_since_2020
-from wesher.common.host.files import read_text
 from wesher.common.host.programs import make_start_command
 from wesher.common.output.messages import CommandError, UserError, warn
 from wesher.common.output.screen import progress
-from wesher.common.service.instance import Settings, read_variables
+from wesher.common.service.instance import Settings, read_env_file, read_variables
 from wesher.common.state.cluster_keys import ClusterKeys, merge_record
 from wesher.common.state.saved_state import SavedNode, SavedState
 from wesher.common.wire.extensions import KeyPhase, KeyRecord
@@ -213,6 +213,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
     Raises UserError or ValueError if the input is invalid, or if one of the steps at the top of this module fails.
     """
     update_setup(interface=service.interface)
+    read_env_file(service.settings_file)  # report a mistake before asking for a secret
     if host:
         contacts = MeshContacts(parse_join(host), service.unit.options.parse("cluster-port"))
         cluster_key = read_secret("Cluster key: ", parse_cluster_key)
@@ -317,6 +318,8 @@ def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
 def _discard_former_node(candidate: _Candidate) -> _Candidate:
     """Return the `candidate` without the status and the address range of the node that this host used to be."""
     variables = {"WESHER_ADDRESS_RANGE": ""}  # an empty value removes the range that an earlier token has set
+    if not candidate.is_same_mesh and NEW_MESH_MARK in candidate.former_settings:
+        variables["WESHER_OVERLAY_NET"] = ""  # and the net that the service chose for a mesh of its own
     variables.update(candidate.variables)  # the new token may have a range of its own
     return replace(candidate, status=None, variables=variables)
 
@@ -357,7 +360,7 @@ def _examine_host(service: InstalledService, mesh: _Mesh) -> _Candidate:
     Raises CommandError if the host obeys other owners than the token's, or can't join under its name.
     """
     saved_state = service.load_state()
-    former_settings = read_text(service.settings_file)
+    former_settings = read_env_file(service.settings_file)
     has_own_contacts = _check_own_contacts(service, former_settings, mesh.contacts)
 
     variables = mesh.variables
@@ -488,7 +491,7 @@ def _finish_join(service: InstalledService, name: str, signing: SelfSigning | No
     """Wait for the service that has just been started, or say how to start it."""
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
-        command = adapt_commands(make_start_command(service.settings_file))
+        command = adapt_commands(make_start_command())
         show(
             f"{name} has the mesh's settings and key, but has not joined yet, because systemd cannot run wesher "
             f"here. Run this, or have your init system run it{then}:\n    {command}"

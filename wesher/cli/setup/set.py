@@ -45,7 +45,7 @@ from wesher.common.host.release import is_in_container
 from wesher.common.mesh_file.parser import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
 from wesher.common.output.messages import CommandError, UserError, warn
 from wesher.common.output.screen import progress
-from wesher.common.service.instance import Settings, read_variables
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, Settings, read_env_file, read_variables
 from wesher.common.service.systemd import NoUnit
 
 _UNCHANGED: Final = "nothing has changed"
@@ -108,7 +108,11 @@ def set(*, words: Sequence[str], source: BinaryIO | None, check: bool, force: bo
 
 
 def _print_settings(unit: str, file: SettingsFile) -> None:
-    settings = read_container_settings() if is_in_container() else read_settings(find_service(unit), file)
+    if is_in_container():
+        settings = read_container_settings()
+    else:
+        read_env_file(file.path)  # or we would list what isn't in force
+        settings = read_settings(find_service(unit), file)
     for word in list_settings(settings.variables):
         click.echo(word)
 
@@ -142,6 +146,7 @@ def _change_settings(
 
     with file.locked(partial(say, "waiting for another `wesher set` to finish")):
         undo_abandoned_trial(unit, file, say)
+        read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE)  # before `+=` and `-=` rely on it
         settings = read_settings(find_service(unit), file)
         if mesh is None:
             plan = plan_changes(unit, file, parse_changes(words, settings.variables))

@@ -14,15 +14,25 @@ import click
 from wesher.admin.readiness.checks import run_checks
 from wesher.admin.readiness.machine import check_service
 from wesher.admin.readiness.start import Finding, Level, format_findings
+from wesher.admin.settings.new_mesh import choose_new_net, is_founding
 from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
 from wesher.cli.terminal import render, show_text
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
 from wesher.common.config.start_options import OptionConflict
-from wesher.common.output.messages import ProblemFound
+from wesher.common.output.messages import CommandError, ProblemFound, UserError
 from wesher.common.output.screen import progress
+from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
 from wesher.common.service.running_helper import find_helper
-from wesher.common.service.systemd import NoUnit, Service, can_run_services, extract_option, is_installed, read_service
+from wesher.common.service.systemd import (
+    BadEnvironmentFile,
+    NoUnit,
+    Service,
+    can_run_services,
+    extract_option,
+    is_installed,
+    read_service,
+)
 from wesher.common.wording.advice import update_setup
 
 
@@ -42,16 +52,37 @@ class CheckCommand(GroupedCommand):
         if not has_options and _is_service_meant():
             unit = "wesher"
         if unit is None:
+            if not has_options and not can_run_services():
+                _check_file_for_manual_start(as_json="--json" in args)
             return super().parse_args(ctx, args)
 
         try:
+            with suppress(CommandError):  # the administrator's own unit has no settings file of ours
+                read_env_file(Instance.of_unit(unit).settings_file)
             service = read_service(unit)
+        except (BadSettingsFile, BadEnvironmentFile) as error:
+            _report([Finding(Level.ERROR, "settings", str(error))], as_json="--json" in args)
         except NoUnit as error:
             raise click.UsageError(str(error), ctx) from None
+
         _replace_wesher_variables(service.variables)
+        if is_founding(service) and set(other_args) <= {
+            "--json"
+        }:  # check a net like the one that it is going to choose
+            os.environ["WESHER_OVERLAY_NET"] = str(choose_new_net(service.options))
         ctx.obj = service  # for `_run_check`
         update_setup(service=_get_helper_unit_name(service))  # so that suggested commands name this unit
         return super().parse_args(ctx, [*service.words, *other_args])
+
+
+def _check_file_for_manual_start(*, as_json: bool) -> None:
+    """Report a mistake in the settings file that `wesher service run` would refuse, and then exit."""
+    try:
+        read_env_file(Instance().settings_file)
+    except BadSettingsFile as error:
+        _report([Finding(Level.ERROR, "settings", str(error))], as_json=as_json)
+    except UserError:  # the settings are private
+        return
 
 
 def _get_helper_unit_name(service: Service) -> str:
@@ -86,7 +117,7 @@ def _run_check(*, as_json: bool, **values: Any) -> None:
     options you would start the daemon with, or --unit. With --listen, it checks wesher-privhelper instead. Nothing is
     changed, and each warning or error comes with a fix.
 
-    Exits with status 4 if the daemon would fail to start.
+    Exits with status 4 if the daemon would fail to start, or would refuse its settings file.
     """
     options = collect_options(values)
     service = click.get_current_context().obj  # set by --unit
@@ -97,7 +128,11 @@ def _run_check(*, as_json: bool, **values: Any) -> None:
         raise click.UsageError(str(error)) from None
     if service is not None:
         findings += [Finding(level, "unit", text) for level, text in check_service(service, options.hosts_file)]
+    _report(findings, as_json=as_json)
 
+
+def _report(findings: list[Finding], *, as_json: bool) -> None:
+    """Print the findings, and exit with status 4 if one is an error."""
     if as_json:
         click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
     else:

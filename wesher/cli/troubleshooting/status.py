@@ -295,6 +295,7 @@ def _find_host_problems(interface: str) -> list[str]:
     from wesher.admin.diagnosis.host.egress import find_lost_egress_table  # noqa: PLC0415
     from wesher.admin.diagnosis.host.guard import find_gap_in_guard  # noqa: PLC0415
     from wesher.admin.diagnosis.host.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.settings_file import find_bad_settings_file  # noqa: PLC0415
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
     from wesher.launcher.name_removals import find_repeated_removals  # noqa: PLC0415
     from wesher.launcher.wireguard.overlaps import find_diverted_subnets  # noqa: PLC0415
@@ -303,6 +304,7 @@ def _find_host_problems(interface: str) -> list[str]:
     update_setup(service=service)
 
     problems = [str(fault) for fault in find_read_only_disk(interface)]
+    problems += map(str, find_bad_settings_file(interface))
     problems += _find_damaged_retirements(service)
     problems += _find_guest_problems()
     problems += map(str, find_diverted_subnets(interface))

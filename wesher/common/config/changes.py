@@ -9,7 +9,6 @@ import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
 from wesher.common.config.mistakes import refuse_mistakes
@@ -50,6 +49,10 @@ _PLAIN_VALUE: Final = re.compile(r"[\w%*+,./:=@\[\]-]*", re.ASCII)
 JOIN_MARK: Final = "# Written by wesher join: "
 """Starts the comment that precedes, and repeats, each line of `wesher join`."""
 
+NEW_MESH_MARK: Final = "# Chosen when this node started a new mesh: "
+"""The same for the overlay net that the service has chosen. `wesher join` may replace that like a line of its own."""
+
+ANY_MARK: Final = f"(?:{JOIN_MARK}|{NEW_MESH_MARK})"
 
 _FILE_MARK: Final = "# Set by a mesh file:"
 """Starts the comment that lists the variables which go back to their defaults once the mesh file lacks them. It is in
@@ -119,6 +122,8 @@ def find_setting(name: str) -> Option:
     if name in SETTABLE:
         return SETTABLE[name]
 
+    from difflib import get_close_matches  # noqa: PLC0415 - every start of the service imports this module
+
     spelling = name.lower().removeprefix("wesher_").replace("_", "-")
     spelling = _TAILSCALE_NAMES.get(spelling, spelling)
     similar_names = get_close_matches(spelling, SETTABLE, n=1)
@@ -175,7 +180,7 @@ def check_value(option: Option, value: str) -> None:
     values = {}
     for settable in SETTABLE.values():
         text = value if settable is option else ""
-        values[settable.field_name] = _parse(settable, text)
+        values[settable.field_name] = parse_setting(settable, text)
     options = StartOptions.from_values(values)
 
     if value:
@@ -185,7 +190,9 @@ def check_value(option: Option, value: str) -> None:
 def check_settings(settings: Mapping[str, str]) -> StartOptions:
     """Parse and cross-check `settings` as the agent and the helper would at their start. Raises ValueError if either
     would refuse them."""
-    values = {option.field_name: _parse(option, settings.get(option.env_var, "")) for option in SETTABLE.values()}
+    values = {
+        option.field_name: parse_setting(option, settings.get(option.env_var, "")) for option in SETTABLE.values()
+    }
     options = StartOptions.from_values(values)
 
     try:
@@ -253,8 +260,8 @@ def _is_same_value(change: Change) -> bool:
     """Return whether the old and the new text are both valid, and mean the same."""
     option = change.option
     try:
-        old_value = _parse(option, change.old or option.default)
-        new_value = _parse(option, change.new or option.default)
+        old_value = parse_setting(option, change.old or option.default)
+        new_value = parse_setting(option, change.new or option.default)
     except ValueError:
         return False
     return bool(old_value == new_value)
@@ -265,7 +272,7 @@ def _list_changed(settings: Mapping[str, str], changes: Mapping[str, str]) -> li
     return [option for option in options if changes[option.env_var] != settings.get(option.env_var, "")]
 
 
-def _parse(option: Option, text: str) -> Any:
+def parse_setting(option: Option, text: str) -> Any:
     """Return the value that `text` stands for. An empty text is False for a switch, and None for any other option.
     Raises ValueError, with the option's name, if the text is invalid."""
     if option.metavar is None:  # a switch
@@ -303,9 +310,14 @@ def apply_changes(text: str, changes: Mapping[str, str]) -> str:
 
 def _remove_variable(text: str, variable: str) -> str:
     """Return the settings file `text` without the lines that set `variable`, or that mark it as `wesher join`'s."""
-    join_comment = f"{JOIN_MARK}{variable}="
+    join_comment = f"{ANY_MARK}{variable}="
     assignment = rf"[ \t]*{variable}[ \t]*=(?:.*\\\n)*"  # a backslash continues it on the next line
     return re.sub(rf"(?m)^(?:{join_comment}|{assignment}).*\n?", "", text)
+
+
+def append_marked(text: str, mark: str, assignment: str) -> str:
+    """Return the settings file `text` with the `assignment` at its end, below a comment that repeats it."""
+    return _append_line(text, f"{mark}{assignment}\n{assignment}")
 
 
 def _append_line(text: str, line: str) -> str:

@@ -47,9 +47,9 @@ def find_own_command() -> str:
     return running_path
 
 
-def make_start_command(settings_file: str) -> str:
-    """Return the command that starts the daemon by hand with the settings, which only systemd would read for it."""
-    return "sudo sh -ac " + shlex.quote(f". {settings_file}; exec {shlex.quote(find_own_command())}")
+def make_start_command() -> str:
+    """Return the command that starts the daemon with the settings file, on a host that can't run the units."""
+    return f"sudo {shlex.quote(find_own_command())} service run"
 
 
 def run_program(

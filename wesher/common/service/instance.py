@@ -3,25 +3,35 @@
 Blocking and forwarding are set up by units that don't see the daemon's drop-ins, so they take their settings from the
 instance's file, as `Instance.read_settings` does. What the daemon itself would start with is in systemd.py.
 
+A settings file with a mistake counts for nothing, and a copy of the last good one takes its place for every reader.
+
 Every start of the service imports this module, so keep its imports light.
 """
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from wesher.common.config.changes import parse_setting
 from wesher.common.config.destinations import Destination, list_destinations
-from wesher.common.config.options import OPTIONS_BY_NAME, locate_state_file
+from wesher.common.config.env_file import Mistake, list_mistakes, parse_env_file
+from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, locate_state_file
+from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError, UserError
 
 SETTINGS_FILE: Final = "/etc/default/wesher"
+_LAST_GOOD_SUFFIX: Final = ".last-good"
 
-_ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t\r]*$""", re.MULTILINE)
-"""A line of an environment file: the name, the quote and the value."""
+OPTIONS_BY_VARIABLE: Final = {option.env_var: option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
+
+
+class BadSettingsFile(UserError):
+    """An environment file has a mistake, or even root can't read it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +106,16 @@ class Instance:
         return f"{SETTINGS_FILE}{self._suffix}"
 
     @property
+    def last_good_file(self) -> str:
+        """The last settings without a mistake. Only root can read them, because they may include the cluster key."""
+        return f"{self.settings_file}{_LAST_GOOD_SUFFIX}"
+
+    @property
+    def loaded_file(self) -> str:
+        """The units' EnvironmentFile=, to which each of their starts copies the result of `read_text`."""
+        return f"/run/wesher{self._suffix}.settings"
+
+    @property
     def retired_guests_file(self) -> str:
         return f"{self.settings_file}.retired-guests"
 
@@ -103,16 +123,31 @@ class Instance:
     def lock_file(self) -> str:
         return f"/run/wesher{self._suffix}.lock"
 
-    def read_settings(self) -> Settings:
-        """Return what the settings file says, on top of what the units derive from the instance's name. Raises
-        UserError if the file exists but can't be read."""
+    def read_text(self, warn: Callable[[str], None] | None = None, *, unchecked: Collection[str] = ()) -> str:
+        """Return the text of the settings file or, if that has a mistake, `warn` and return the last good one.
+
+        `unchecked` is as in `read_env_file`. Raises BadSettingsFile if there is no good text, and UserError if this
+        user may not read the file.
+        """
         try:
-            with open(self.settings_file, encoding="utf-8", errors="replace") as file:
-                text = file.read()
-        except FileNotFoundError:
-            text = ""
-        except OSError as error:
-            raise UserError(f"{self.settings_file} cannot be read: {error.strerror}; use sudo") from None
+            return read_env_file(self.settings_file, unchecked=unchecked)
+        except BadSettingsFile as mistake:
+            try:
+                with open(self.last_good_file, encoding="utf-8", errors="surrogateescape", newline="") as file:
+                    text = file.read()
+            except OSError:
+                raise mistake from None
+            if warn is not None:
+                warn(f"using the last good settings, from {self.last_good_file}, because of {mistake}")
+            return text
+
+    def read_settings(self, warn: Callable[[str], None] | None = None) -> Settings:
+        """Return the settings in `read_text`, on top of what the units derive from the instance's name. Without
+        last good ones, values may be invalid. Raises UserError for any other mistake, or if the file can't be read."""
+        try:
+            text = self.read_text(warn)
+        except BadSettingsFile:
+            text = read_env_file(self.settings_file, unchecked=OPTIONS_BY_VARIABLE)
 
         derived_variables = {"WESHER_INTERFACE": self.name}
         for name in ("key-dir", "state-dir", "runtime-dir"):
@@ -121,8 +156,48 @@ class Instance:
         return Settings(derived_variables | read_variables(text))
 
 
+def read_env_file(path: str, *, unchecked: Collection[str] = ()) -> str:
+    """Return the text of an environment file, or "" if there is none. Raises BadSettingsFile as `check_env_text`
+    does, if root can't read the file or if it has lost all its content, and UserError if another user can't."""
+    if os.path.islink(path) and not os.path.exists(path):
+        raise BadSettingsFile(f"{path}: it is a link to a file that doesn't exist; restore that, or delete the link")
+    try:
+        text = read_text(path)
+    except OSError as error:
+        if isinstance(error, PermissionError) and os.geteuid() != 0:
+            raise UserError(f"{path} cannot be read: {error.strerror}; use sudo") from None
+        raise BadSettingsFile(f"{path}: it cannot be read ({error.strerror}); repair or replace it") from None
+    check_env_text(path, text, unchecked=unchecked)
+
+    # An editor on a full disk can leave an empty file, and that must not turn the access rules off.
+    if not text.strip():
+        last_good = f"{path}{_LAST_GOOD_SUFFIX}"
+        with suppress(OSError):
+            if read_variables(read_text(last_good)).get("WESHER_ALLOW"):
+                raise BadSettingsFile(
+                    f"{path}: it is empty or missing, although this node had access rules; restore it from "
+                    f"{last_good}, or delete that too"
+                )
+    return text
+
+
+def check_env_text(path: str, text: str, *, unchecked: Collection[str] = ()) -> None:
+    """Raise BadSettingsFile for the first mistake in the `text` of the file `path`. The `unchecked` variables may have
+    invalid values, so that a command can replace them."""
+    mistakes = list_mistakes(text, OPTIONS_BY_VARIABLE)
+
+    last_assignments = {assignment.name: assignment for assignment in parse_env_file(text).assignments}
+    for line, name, value in last_assignments.values():
+        if name in OPTIONS_BY_VARIABLE and name not in unchecked:
+            try:
+                parse_setting(OPTIONS_BY_VARIABLE[name], value)
+            except ValueError as error:
+                mistakes.append(Mistake(line, str(error)))
+
+    if mistakes:
+        raise BadSettingsFile(min(mistakes).describe(path))
+
+
 def read_variables(text: str) -> dict[str, str]:
-    """Parse an environment file. A backslash doesn't continue a comment, as in systemd 254 and later."""
-    without_comments = re.sub(r"(?m)^[ \t]*[#;].*", "", text)
-    joined_lines = without_comments.replace("\\\n", "")
-    return {name: value for name, _, value in _ASSIGNMENT.findall(joined_lines)}
+    """Return the variables in the text of an environment file. Lines with a mistake are skipped, so check it first."""
+    return {name: value for _, name, value in parse_env_file(text).assignments}

@@ -8,10 +8,9 @@ Every start of the service imports this module, so keep its imports light.
 
 from __future__ import annotations
 
-import errno
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -20,7 +19,7 @@ from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS
 from wesher.common.host.disks import find_read_only_mount
 from wesher.common.host.programs import PROGRAM_TIMEOUT_S, run_program
 from wesher.common.output.messages import UserError
-from wesher.common.service.instance import Instance, Settings, read_variables
+from wesher.common.service.instance import BadSettingsFile, Instance, Settings, read_env_file, read_variables
 from wesher.common.wording.faults import Diagnosis, Fault
 
 MIN_SYSTEMD_VERSION: Final = 247
@@ -60,6 +59,10 @@ class NoUnit(Exception):
     """The service's options cannot be determined. The message is one line, including the fix."""
 
 
+class BadEnvironmentFile(NoUnit):
+    """One of the service's environment files has a mistake, and no last good one can take its place."""
+
+
 @dataclass(frozen=True, slots=True)
 class Service:
     """The arguments and WESHER_ variables that a service passes to wesher, and the properties that systemd reports.
@@ -85,25 +88,25 @@ def _keep_text(text: str) -> str:
     return text
 
 
-def read_service(name: str, edit: Callable[[str], str] = _keep_text) -> Service:
+def read_service(name: str, edit: Callable[[str], str] = _keep_text, *, unchecked: Collection[str] = ()) -> Service:
     """Return the service `name`, with or without `.service`, combined with its helper's service if it has one.
 
-    Each environment file's text is passed through `edit` before it is parsed. Raises NoUnit if the options can't be
-    determined, or UserError for a reserved name.
+    Each environment file's text is passed through `edit` before it is parsed. The `unchecked` variables may have
+    invalid values there. Raises NoUnit if the options can't be determined, or UserError for a reserved name.
     """
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):  # a mesh named priv or priv-NAME
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
 
     properties = read_properties(name)
-    words, variables = read_command(properties, edit)  # its command line and its environment
+    words, variables = read_command(properties, edit, unchecked=unchecked)  # its command line and its environment
 
     helper_properties = None
     helper_words: list[str] = []
     helper_socket = _find_helper_socket(words, variables)
     if helper_socket:
         helper_properties = read_properties(_name_helper_service(name))
-        helper_words, helper_variables = read_command(helper_properties, edit)
+        helper_words, helper_variables = read_command(helper_properties, edit, unchecked=unchecked)
         # The helper listens where the agent connects. If both services set a variable, the agent's value wins.
         variables = {**helper_variables, "WESHER_LISTEN": helper_socket, **variables}
 
@@ -244,11 +247,14 @@ def _load_unit(name: str) -> _Settings:
         raise NoUnit(f"cannot query systemd about the service ({error.strerror or error}); {fix}") from None
 
 
-def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple[list[str], dict[str, str]]:
-    """Return wesher's arguments and environment. Raises NoUnit if the service starts another program."""
+def read_command(
+    settings: _Settings, edit: Callable[[str], str] = str, *, unchecked: Collection[str] = ()
+) -> tuple[list[str], dict[str, str]]:
+    """Return wesher's arguments and environment. Raises NoUnit if the service starts another program, or if one of
+    its environment files is unusable."""
     variables = dict(assignment.split("=", 1) for assignment in settings["Environment"])
     for path, is_optional in settings["EnvironmentFiles"]:
-        variables |= read_variables(edit(_read_environment_file(path, is_optional=is_optional)))
+        variables |= read_variables(edit(_read_environment_file(path, unchecked, is_optional=is_optional)))
     for program, words, *_ in settings["ExecStart"]:
         if os.path.basename(program).startswith("wesher"):
             return _expand_variables(words[1:], variables), variables
@@ -257,17 +263,35 @@ def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple
     )
 
 
-def _read_environment_file(path: str, *, is_optional: bool) -> str:
-    """Return the file's text, or "" if it is optional and missing. Raises NoUnit if it can't be read otherwise."""
+def _read_environment_file(path: str, unchecked: Collection[str], *, is_optional: bool) -> str:
+    """Return the text that systemd would find at the unit's next start, or "" if the file is optional and missing.
+    Raises BadEnvironmentFile, or NoUnit if this user can't read it."""
+    if not is_optional and not os.path.lexists(path):
+        raise NoUnit(f"{path} cannot be read: No such file or directory; check the unit's EnvironmentFile=")
+    instance = _find_instance_that_loads(path)
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
-            return file.read()
-    except OSError as failure:
-        if is_optional and failure.errno == errno.ENOENT:
-            return ""
-        raise NoUnit(
-            f"{path} cannot be read: {failure.strerror}; use sudo, or check the unit's EnvironmentFile="
-        ) from None
+        if instance is None:
+            return read_env_file(path, unchecked=unchecked)
+        return instance.read_text(unchecked=unchecked)
+    except BadSettingsFile as error:
+        raise BadEnvironmentFile(str(error)) from None
+    except UserError as error:
+        raise NoUnit(str(error)) from None
+
+
+def list_environment_files(settings: _Settings) -> list[str]:
+    """Return the files from which a unit gets its variables, with the settings file in place of its copy in /run."""
+    paths = []
+    for path, _is_optional in settings["EnvironmentFiles"]:
+        instance = _find_instance_that_loads(path)
+        paths.append(path if instance is None else instance.settings_file)
+    return paths
+
+
+def _find_instance_that_loads(path: str) -> Instance | None:
+    """Return the instance whose `loaded_file` is `path`, if there is one."""
+    match = re.fullmatch(r"/run/wesher(?:-([^/]+))?\.settings", os.fspath(path))
+    return None if match is None else Instance(match[1] or "")
 
 
 def _expand_variables(words: Sequence[str], variables: Mapping[str, str]) -> list[str]:
@@ -290,6 +314,16 @@ def _find_key_credential(settings: _Settings) -> str | None:
             if os.path.exists(path):
                 return path
     return None
+
+
+def has_key_credential(service: Service) -> bool:
+    """Return whether a drop-in may give the agent a cluster key that `read_service` can't see, such as an encrypted
+    one."""
+    for name in ("LoadCredentialEncrypted", "SetCredentialEncrypted", "ImportCredential"):
+        if service.settings.get(name):  # older versions of systemd lack these
+            return True
+    literal_credentials = service.settings.get("SetCredential", ())
+    return any(name == "cluster-key" and bytes(value) != b"none" for name, value in literal_credentials)
 
 
 def has_systemd() -> bool:

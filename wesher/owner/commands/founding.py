@@ -7,11 +7,11 @@ import secrets
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from wesher.common.admission.statements import Statements
+from wesher.common.config.new_net import list_free_nets
 from wesher.common.config.options import describe_value, parse_overlay_net
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry
 from wesher.common.output.messages import CommandError
@@ -26,10 +26,6 @@ from wesher.owner.local.project import Project, list_logins, parse_hosts, write_
 from wesher.owner.remote.session import Session, check_name
 from wesher.owner.remote.ssh import Host
 from wesher.owner.terminal import noting
-
-_NETS: Final = [ip_network(f"10.{number}.0.0/16") for number in range(65, 88)]
-"""The overlay nets that a new mesh may get. Clouds, k3s, Podman and Kubernetes start with ranges below or above
-these."""
 
 _PLAIN_HOST_NAME_REGEX: Final = "[A-Za-z0-9._-]{1,64}"
 
@@ -292,16 +288,13 @@ def _choose_net(founder: Host, facts: Mapping[str, Facts | None]) -> Network:
 
 
 def _choose_free_net(facts: Mapping[str, Facts | None]) -> Network:
-    """Return a random overlay net that overlaps no network of these hosts. A net of its own also keeps the signatures
-    of this mesh from being valid in another."""
-    free_nets = list(_NETS)
+    """Return a random overlay net that overlaps no network of these hosts."""
+    used_nets: list[Network] = []
     for host_facts in facts.values():
-        if host_facts is None:
-            continue
-        for used_net in host_facts.networks:
-            if used_net.version == 4:
-                free_nets = [net for net in free_nets if not net.overlaps(used_net)]
+        if host_facts is not None:
+            used_nets += host_facts.networks
 
+    free_nets = list_free_nets(used_nets)
     if not free_nets:
         raise CommandError("these hosts use all the usual ranges; pass an unused one to --overlay-net")
     return secrets.choice(free_nets)

@@ -29,7 +29,6 @@ LEVEL = debug
 MORE=--init --mtu \\
 1300
 WESHER_PROFILE=
-no assignment
 """
 
 

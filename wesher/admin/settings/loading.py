@@ -1,0 +1,83 @@
+"""Hand the settings to a service that is starting.
+
+systemd would read a settings file with mistakes as best it can, so the units don't let it see that file. Each runs
+`load_settings` first, and then reads the copy in /run, which has either the file's text or the last good one.
+
+Every start of the service imports this module, so keep its imports light.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NoReturn
+
+from wesher.admin.settings.file import SettingsFile, hold_lock
+from wesher.admin.settings.new_mesh import is_founding, save_new_net
+from wesher.common.config.changes import check_settings
+from wesher.common.host.files import write_file
+from wesher.common.output.messages import CommandError, UserError, warn
+from wesher.common.service.instance import Instance, read_variables
+from wesher.common.service.systemd import BadEnvironmentFile, NoUnit, Service, read_service
+
+
+def load_settings(instance: Instance) -> None:
+    """Write the copy that the instance's units read, with a warning if it has to be the last good one. Raises UserError
+    if there are no good settings, or if the copy can't be written."""
+    path = instance.loaded_file
+    try:
+        with hold_lock(f"{path}.lock", on_wait=lambda: None):  # several units start at once
+            text = instance.read_text(warn)
+            write_file(path, text.encode("utf-8", "surrogateescape"), durable=False)
+    except OSError as error:
+        raise UserError(f"cannot write {path}: {error.strerror}; free up space in /run") from None
+
+
+def prepare_agent_start(unit: str, report: Callable[[str], None]) -> bool:
+    """Load the settings for the agent's `unit`, and save them as the last good ones. Return whether it has just been
+    given an overlay net for a new mesh. Raises UserError if the agent must not start."""
+    try:
+        service = read_service(unit)
+    except BadEnvironmentFile as error:
+        raise UserError(str(error)) from None
+    except NoUnit:  # `refresh_helper` reports that
+        service = None
+
+    try:
+        instance = Instance.of_unit(unit)
+    except CommandError:  # the administrator's own unit, which has no settings file of ours
+        return False
+
+    has_new_net = service is not None and _settle(instance, service, report)
+    load_settings(instance)
+    return has_new_net
+
+
+def run_by_hand(report: Callable[[str], None]) -> NoReturn:
+    """Become the daemon, with the settings that wesher.service would have. Raises UserError if there are no good
+    ones."""
+    instance = Instance()
+    variables = {**os.environ, **read_variables(instance.read_text(warn))}
+    if _settle(instance, Service(words=(), variables=variables, settings={}, helper=None), report):
+        variables |= read_variables(instance.read_text())
+    os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher"], variables)  # noqa: S606 - this program
+
+
+def _settle(instance: Instance, service: Service, report: Callable[[str], None]) -> bool:
+    """Make the lasting changes that precede a start: an overlay net if the `service` founds a mesh, and the copy of the
+    last good settings. Return whether there is a new overlay net. Raises UserError if that can't be saved."""
+    file = SettingsFile.of_service(instance.get_unit())
+    needs_net = is_founding(service)
+    if needs_net:
+        net = save_new_net(file, service.options)
+        report(f"this node starts a new mesh in the overlay net {net}, which is now in {instance.settings_file}")
+
+    # The end of a trial saves the settings that it leaves in place. Options that conflict stop the start anyway.
+    if not file.is_on_trial:
+        with suppress(ValueError):
+            if not needs_net:
+                check_settings(service.options.variables)
+            file.save_as_last_good()
+    return needs_net
