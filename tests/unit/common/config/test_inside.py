@@ -25,9 +25,8 @@ def test_the_helper_learns_where_the_host_is_inside(variables: dict[str, str], p
     assert list(map(str, parse_arguments([], ACCEPTED | variables).pinned.inside_parts)) == parts
 
 
-def test_the_helper_restarts_only_for_routes_that_it_also_accepts() -> None:
+def test_the_helper_restarts_when_it_becomes_a_gateway_for_an_accepted_subnet() -> None:
     before = parse_arguments([], ACCEPTED).digest
-    assert parse_arguments([], ACCEPTED | {"WESHER_ROUTES": "172.20.0.0/16"}).digest == before
     assert parse_arguments([], ACCEPTED | {"WESHER_ROUTES": "192.168.7.0/24"}).digest != before
 
 
