@@ -39,4 +39,5 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests of upgrades build an earlier commit
       - run: .ci/in-debian .ci/run ${{ matrix.part }}

@@ -11,7 +11,7 @@ import pytest
 
 from tests.deploy.cloud_init import Cloud, open_cloud
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import DEB, NOW, RUN, Layers, Way, make_releases
+from tests.deploy.releases import DEB, NOW, RUN, Layers, Way, make_releases, make_upgrade_releases
 from tests.lab.ci import skip_but_in_ci
 
 
@@ -36,6 +36,12 @@ def factory(request: pytest.FixtureRequest, makes_machines: None) -> Iterator[Ma
 def releases(factory: MachineFactory) -> Path:
     """Return the directory with the versions to install. Each machine has it as /srv."""
     return make_releases(factory)
+
+
+@pytest.fixture(scope="session")
+def upgrade_releases(factory: MachineFactory) -> Path:
+    """Like `releases`, with an earlier one to upgrade from."""
+    return make_upgrade_releases(factory)
 
 
 @pytest.fixture

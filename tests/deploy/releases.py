@@ -19,6 +19,10 @@ NOW: Final = VERSION
 LATER: Final = "99.0.1"
 """The same code with a higher number."""
 
+EARLIER: Final = "0.9.0"
+EARLIER_COMMIT: Final = "d077ac9e"
+"""The release from which a mesh must be able to upgrade, with a lower number. It needs a clone with its history."""
+
 ROOT: Final = "/opt/wesher"
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.getoutput("uname -m")]
 
@@ -41,6 +45,23 @@ def make_releases(factory: MachineFactory, formats: tuple[str, ...] = ("run", "d
     return factory.use_cache("+".join(("releases", *formats)), read_files(*SOURCES), fill)
 
 
+def make_upgrade_releases(factory: MachineFactory) -> Path:
+    """Like `make_releases`, with EARLIER too."""
+    releases = make_releases(factory)
+
+    def build_earlier(output: Path) -> None:
+        with tempfile.TemporaryDirectory() as checkout:
+            archive = subprocess.check_output(["git", "archive", EARLIER_COMMIT], cwd=CHECKOUT)
+            subprocess.run(["tar", "-xC", checkout], input=archive, check=True)
+            build(EARLIER, get_inputs(factory), output, ARCHITECTURE, "run", "deb", checkout=Path(checkout))
+
+    earlier = factory.use_cache("earlier", EARLIER_COMMIT.encode(), build_earlier)
+    srv = factory.directory("upgrade-releases")
+    subprocess.run(["cp", "--archive", "--link", *releases.iterdir(), srv], check=True)
+    subprocess.run(["cp", "--archive", "--link", earlier, srv / EARLIER], check=True)
+    return srv
+
+
 def get_inputs(factory: MachineFactory, architecture: str = ARCHITECTURE) -> Path:
     """Return a directory for `dist/build.sh --inputs` that has the packages for this architecture."""
 
@@ -51,10 +72,10 @@ def get_inputs(factory: MachineFactory, architecture: str = ARCHITECTURE) -> Pat
     return factory.use_cache(f"inputs+{architecture}", read_files("dist/build.sh", "dist/requirements.txt"), download)
 
 
-def build(version: str, inputs: Path, output: Path, *targets: str) -> None:
+def build(version: str, inputs: Path, output: Path, *targets: str, checkout: Path = CHECKOUT) -> None:
     """Run dist/build.sh on a copy of the sources that has this version number."""
     with tempfile.TemporaryDirectory() as sources:
-        subprocess.run(["cp", "--recursive", "--parents", *SOURCES, sources], cwd=CHECKOUT, check=True)
+        subprocess.run(["cp", "--recursive", "--parents", *SOURCES, sources], cwd=checkout, check=True)
         path = Path(sources, "wesher/version.py")
         path.write_text(path.read_text().replace(f'"{NOW}"', f'"{version}"'))
         run = partial(subprocess.run, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)

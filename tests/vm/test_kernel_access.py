@@ -59,3 +59,25 @@ def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
             services.wesher("leave")
             run("sh", "-c", "rm -rf /var/lib/wesher/* /var/lib/wesher-priv/*")
     assert "wesher" not in run("nft", "list", "tables")
+
+
+@pytest.mark.guards("F-241")
+def test_rules_are_refused_if_systemd_drops_their_socket() -> None:
+    """SELinux makes it do that on Fedora and RHEL. Here, its store has no room."""
+    services.install()
+    drop_in = services.UNITS / f"{HELPER}.d/no-store.conf"
+    drop_in.parent.mkdir(exist_ok=True)
+    drop_in.write_text("[Service]\nFileDescriptorStoreMax=0\nRestart=no\n")
+    services.configure(owner=OWNER.option, allow="web1")
+    try:
+        run("systemctl", "daemon-reload")
+        run("systemctl", "start", SOCKET, HELPER, check=False)
+        assert not services.is_active(HELPER)
+        assert "which SELinux may forbid" in services.journal(HELPER)
+        assert "wgoverlay" not in run("ip", "link")
+    finally:
+        drop_in.unlink()
+        run("systemctl", "daemon-reload")
+        run("systemctl", "stop", AGENT, HELPER, SOCKET)
+        services.wesher("leave", check=False)
+        run("sh", "-c", "rm -rf /var/lib/wesher/* /var/lib/wesher-priv/*")

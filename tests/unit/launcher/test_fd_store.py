@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -39,8 +40,9 @@ class FakeServiceManager:
     """Keeps the descriptors that it gets, until a message says to remove them. Like systemd, it then closes them in
     the background."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, room: int = 8) -> None:
         self.path = str(path)
+        self.room = room
         self.store: list[int] = []
         self._closing: list[threading.Timer] = []
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -56,7 +58,9 @@ class FakeServiceManager:
             for fd in descriptors:
                 os.set_inheritable(fd, False)
             if data.startswith(b"FDSTORE=1\n"):
-                self.store += descriptors
+                free = self.room - len(self.store)
+                self.store += descriptors[:free]
+                self._close(descriptors[free:])
             else:
                 self._close(descriptors)
             if data.startswith(b"FDSTOREREMOVE=1\n"):
@@ -146,3 +150,18 @@ def test_descriptors_for_another_process_are_not_taken() -> None:
     """Without a service manager, there are no descriptors."""
     assert sockets.restore_sockets({}, ServiceManager({})) == []
     assert sockets.restore_sockets({"LISTEN_PID": "1", "LISTEN_FDS": "2"}, ServiceManager({})) == []
+
+
+@pytest.mark.guards("F-241")
+@pytest.mark.parametrize(("room", "is_stored"), [(8, True), (0, False)])
+def test_a_socket_only_counts_as_stored_if_the_manager_has_kept_it(tmp_path: Path, room: int, is_stored: bool) -> None:
+    with closing(FakeServiceManager(tmp_path / "notify", room)) as manager, socket.socket(socket.AF_UNIX) as opened:
+        assert sockets.store_socket(ServiceManager({"NOTIFY_SOCKET": manager.path}), opened, "table") is is_stored
+
+
+@pytest.mark.guards("F-241")
+def test_a_manager_that_reads_nothing_has_stored_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sockets, "_BARRIER_TIMEOUT_S", 0.01)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear, socket.socket(socket.AF_UNIX) as opened:
+        ear.bind(str(tmp_path / "notify"))
+        assert not sockets.store_socket(ServiceManager({"NOTIFY_SOCKET": ear.getsockname()}), opened, "table")

@@ -41,6 +41,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
         has_go_wesher = bool(go_files)
         _check_location(release, is_packaged=is_packaged)
+        _check_for_obstacles(release)
         outdated = _choose_services_to_restart(release, is_packaged=is_packaged)
 
         try:
@@ -72,6 +73,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
 def install_on_trial(release: str) -> None:
     """Like `install`, for a supervisor that holds the lock, and that goes back if this raises UserError or OSError."""
     _check_location(release, is_packaged=False)
+    _check_for_obstacles(release)
     outdated = services.find_outdated(release)
     if mistake := services.find_mistake_in_settings(outdated):
         raise UserError(mistake)
@@ -115,6 +117,13 @@ def _check_location(release: str, *, is_packaged: bool) -> None:
         warn(obstacle)
     elif later_obstacle := location.find_obstacle_after_boot(release):
         warn(later_obstacle)
+
+
+def _check_for_obstacles(release: str) -> None:
+    """Raise UserError if upgrading to `release` would stop this node, or cut off a network behind it."""
+    done = run_program("sh", f"{release}/obstacles.sh")
+    if done.returncode != 0:
+        raise UserError(f"{done.stderr.strip().removeprefix('wesher: error: ')}; nothing was changed")
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:

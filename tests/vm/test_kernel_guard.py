@@ -1,0 +1,19 @@
+"""The guard with the kernel's WireGuard, on an older kernel than the other tests'. The tests are those of other tiers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.contract import test_access_table, test_guard
+from tests.e2e import test_only_the_tunnel
+from tests.lab import fixtures
+
+pytestmark = [pytest.mark.vm, pytest.mark.nightly]
+
+make_lab = fixtures.make_lab
+bench = test_access_table.bench
+
+test_a_bridge_is_judged_by_its_port = test_guard.test_a_bridge_is_judged_by_its_port_even_if_it_appears_later
+test_a_neighbour_enters_neither = test_guard.test_a_neighbour_enters_neither_the_node_nor_the_mesh
+test_nobody_sends_under_the_address_of_a_node = test_guard.test_nobody_sends_under_the_address_of_a_node
+test_no_stranger_gets_in_or_sees_anything = test_only_the_tunnel.test_no_stranger_gets_in_or_sees_anything
