@@ -152,16 +152,23 @@ def test_descriptors_for_another_process_are_not_taken() -> None:
     assert sockets.restore_sockets({"LISTEN_PID": "1", "LISTEN_FDS": "2"}, ServiceManager({})) == []
 
 
+def store_socket(path: str) -> bool:
+    manager = ServiceManager({"NOTIFY_SOCKET": path})
+    assert manager._socket is not None
+    with manager._socket, socket.socket(socket.AF_UNIX) as opened:
+        return sockets.store_socket(manager, opened, "table")
+
+
 @pytest.mark.guards("F-241")
 @pytest.mark.parametrize(("room", "is_stored"), [(8, True), (0, False)])
 def test_a_socket_only_counts_as_stored_if_the_manager_has_kept_it(tmp_path: Path, room: int, is_stored: bool) -> None:
-    with closing(FakeServiceManager(tmp_path / "notify", room)) as manager, socket.socket(socket.AF_UNIX) as opened:
-        assert sockets.store_socket(ServiceManager({"NOTIFY_SOCKET": manager.path}), opened, "table") is is_stored
+    with closing(FakeServiceManager(tmp_path / "notify", room)) as manager:
+        assert store_socket(manager.path) is is_stored
 
 
 @pytest.mark.guards("F-241")
 def test_a_manager_that_reads_nothing_has_stored_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "_BARRIER_TIMEOUT_S", 0.01)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear, socket.socket(socket.AF_UNIX) as opened:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
         ear.bind(str(tmp_path / "notify"))
-        assert not sockets.store_socket(ServiceManager({"NOTIFY_SOCKET": ear.getsockname()}), opened, "table")
+        assert not store_socket(ear.getsockname())
