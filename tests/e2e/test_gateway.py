@@ -702,7 +702,7 @@ def test_the_check_of_a_gateway_names_what_is_missing(lab: Lab) -> None:
 
 
 @pytest.mark.guards("F-106")
-def test_the_documented_rules_connect_two_offices(lab: Lab) -> None:
+def test_the_documented_settings_connect_two_offices(lab: Lab) -> None:
     """The desk in one office reaches the camera in the other one. Both use the gateway of their office as router. Root
     on the other gateway cannot reach the desk."""
     here, there, _ = lab.nodes
@@ -710,10 +710,10 @@ def test_the_documented_rules_connect_two_offices(lab: Lab) -> None:
     plug(here, "office", desk, "172.20.7.50")
     plug(there, "office", camera, "172.20.8.50")
     use_as_router(desk, "172.20.7.50")
-    here.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
-    here.inside.nft(pages.FORWARDING.find("table ip offices"))
+    assert "accept-routes+=" in pages.FORWARDING.find("sudo wesher set forward-from=")
+    configure(here, forward_from=OFFICE)
     configure(there, routes=ELSEWHERE)
-    start(here, "--accept-routes", ELSEWHERE)
+    start(here, "--accept-routes", ELSEWHERE, "--forward-from", OFFICE)
     until(lambda: status(here), 10, "the first gateway is up")
     helper = start(there, "--join", here.address, "--routes", ELSEWHERE)
     until(lambda: desk.ping("172.20.8.50"), 20, "the desk reaches the other office")

@@ -29,6 +29,7 @@ from tests.lab.layouts import Running
 from tests.lab.mesh import INTERFACE, await_mesh, public_key, start, start_mesh
 from tests.lab.owned_daemons import certify, publish
 from tests.lab.owner import Owner
+from tests.lab.processes import all_of
 from tests.lab.requirements import needs_lasting_tables
 from tests.lab.split_layout import PREPARE, Split, start_agent, start_helper, start_split
 from wesher.common.wording.faults import Fault
@@ -259,8 +260,7 @@ def test_an_old_kernel_gets_its_rules_back_after_a_flush_and_reports_the_gap(mak
 def test_the_loss_of_the_keeper_is_reported(make_lab: Callable[[int], Lab]) -> None:
     (node,) = make_lab(1).nodes
     (daemon,) = start_mesh([node])
-    (keeper,) = [pid for pid, argv in daemon.children().items() if "wesher.launcher.firewall.keeper" in argv]
-    os.kill(keeper, signal.SIGKILL)
+    os.kill(all_of(daemon)["keeper"], signal.SIGKILL)
 
     until(lambda: findings(node), 10, "the check fails")
     assert_reports(str(findings(node)), Fault.GUARD_GONE)

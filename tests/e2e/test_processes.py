@@ -145,11 +145,11 @@ def pair(pairs: dict[str, Pair]) -> Pair:
 @pytest.mark.guards("F-66")
 @pytest.mark.smoke
 def test_each_process_has_its_own_uid_and_only_its_capabilities(either: Pair) -> None:
-    """The agent has none, and the helper has CAP_NET_ADMIN. No process can get more, and none is in a group of root."""
+    """The agent has none, and helper and keeper have CAP_NET_ADMIN. None can get more, or is in a group of root."""
     _, running = either
     found = all_of(running)
 
-    owners = {"agent": AGENT_UID, "helper": HELPER_UID, "wireguard-go": HELPER_UID, "log process": HELPER_UID}
+    owners = dict.fromkeys(found, HELPER_UID) | {"agent": AGENT_UID}
     ours = {name: pid for name, pid in found.items() if name != "wireguard-go" or "log process" in found}
     for name, pid in found.items():
         fields = proc_status(pid)
@@ -159,7 +159,8 @@ def test_each_process_has_its_own_uid_and_only_its_capabilities(either: Pair) ->
         assert name not in ours or fields["NoNewPrivs"] == "1"
     nothing = {"CapInh": 0, "CapPrm": 0, "CapEff": 0, "CapBnd": 0, "CapAmb": 0}
     helper, agent = capabilities(found["helper"]), capabilities(found["agent"])
-    assert nothing | {"CapPrm": NET_ADMIN, "CapEff": NET_ADMIN} == helper
+    assert nothing | {"CapPrm": NET_ADMIN, "CapEff": NET_ADMIN} == helper == capabilities(found["keeper"])
+    assert proc_status(found["keeper"])["Seccomp"] == "2"
     if "log process" in found:
         assert nothing == agent == capabilities(found["log process"])
         assert nothing == capabilities(found["wireguard-go"])
@@ -272,7 +273,7 @@ def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callab
         for what in ("environ", "cmdline"):
             content = Path(f"/proc/{pid}/{what}").read_bytes()
             assert not has_cluster_key(content)
-    for name in ("helper", "wireguard-go", "log process"):
+    for name in ("helper", "wireguard-go", "log process", "keeper"):
         pid = all_of(daemon)[name]
         assert not any(has_cluster_key(region) for region in writable_memory(pid)), name
 

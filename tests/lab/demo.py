@@ -43,6 +43,7 @@ ROLES = {
     "privhelper": ("helper", "checks requests, and sets peers, routes and names"),
     "wesher.agent": ("agent", "talks to the network"),
     "wireguard-go": ("wireguard-go", "runs the tunnels if the kernel can't"),
+    "wesher.launcher.firewall.keeper": ("keeper", "holds the firewall rules, as systemd would"),
     "cat": ("log writer", "writes the log, so the others hold no terminal"),
     "sh": ("log shell", "restarts the log writer"),
 }

@@ -21,6 +21,7 @@ HELPER_DESCRIPTORS = {
     "unix": 3,
     "netlink": 2,
 }
+KEEPER_DESCRIPTORS = {"pipe": 1, "/dev/null": 2, "netlink": 3}
 AGENT_DESCRIPTORS = {
     "seqpacket": 1,
     "unix": 3,
@@ -37,12 +38,14 @@ AGENT_DESCRIPTORS = {
 # any descriptors.
 DESCRIPTORS = {
     "launched": {
-        "log process": Counter({"output": 2, "pipe": 2, "netlink": 1}),
-        "helper": Counter({"/dev/null": 2, "pipe": 2, "seqpacket": 1, **HELPER_DESCRIPTORS}),
+        "log process": Counter({"output": 2, "pipe": 2}),
+        "keeper": Counter(KEEPER_DESCRIPTORS),
+        "helper": Counter({"/dev/null": 2, "pipe": 3, "seqpacket": 1, **HELPER_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "pipe": 2, **AGENT_DESCRIPTORS}),
     },
     "split": {
-        "helper": Counter({"/dev/null": 2, "output": 1, "seqpacket": 2, **HELPER_DESCRIPTORS}),
+        "keeper": Counter(KEEPER_DESCRIPTORS),
+        "helper": Counter({"/dev/null": 2, "output": 1, "pipe": 1, "seqpacket": 2, **HELPER_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "output": 2, **AGENT_DESCRIPTORS}),
     },
 }
@@ -114,5 +117,9 @@ def descriptors(pid: int) -> Counter[str]:
 def all_of(running: Running) -> dict[str, int]:
     """Return the host pid of each process of a node's wesher, by its role."""
     found = {"helper": running.pid, "agent": running.agent_pid, "wireguard-go": running.wireguard_pid}
-    logs = [pid for pid, argv in children(running.pid).items() if argv == ["cat", "-v"]]
-    return found | dict(zip(("log process",), logs, strict=False))
+    for pid, argv in children(running.pid).items():
+        if argv == ["cat", "-v"]:
+            found["log process"] = pid
+        elif "wesher.launcher.firewall.keeper" in argv:
+            found["keeper"] = pid
+    return found
