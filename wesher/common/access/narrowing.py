@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from privhelper.addressing import Network
-from privhelper.options import AccessRule
+from privhelper.options import AccessRule, intersect
 from privhelper.rules import matches_name
 from wesher.common.access.policy import allows_all, list_gains
 from wesher.common.access.rules import Rules, intersect_ports
@@ -19,7 +19,7 @@ from wesher.common.config.changes import SETTABLE
 from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NO_RULES, NOBODY, describe_value
 
-_ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes")
+_ACCESS_SETTINGS: Final = ("allow", "guests", "routes", "accept-routes", "forward-from")
 
 
 def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
@@ -43,6 +43,9 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
         added_items = set(_read(new, name)) - set(_read(old, name))
         if added_items:
             return False
+    entering = _read(new, "forward-from")
+    if not set(entering) <= set(intersect(entering, _read(old, "forward-from"))):
+        return False
 
     return _drops_only_guest_nets(old, new)
 
@@ -84,6 +87,10 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
     wanted_rules = _read(wanted, "allow") or _read(present, "allow")
     dropped_guests = [guest for guest in _read(present, "guests") if guest not in wanted_guests]
     changes |= _narrow_rules(_read(present, "allow"), _strike_guests(wanted_rules, dropped_guests), routes)
+
+    entering = intersect(_read(present, "forward-from"), _read(wanted, "forward-from"))
+    if set(entering) != set(_read(present, "forward-from")):
+        changes[SETTABLE["forward-from"].env_var] = ",".join(map(str, entering))
     return changes
 
 

@@ -97,3 +97,12 @@ def test_a_dropped_subnet_takes_its_rules_with_it_and_never_turns_filtering_off(
 )
 def test_any_other_change_gets_an_ordinary_trial(change: dict[str, str]) -> None:
     assert not only_closes(GUESTS, GUESTS | change)
+
+
+def test_only_the_networks_that_may_enter_both_before_and_after_are_kept() -> None:
+    present = {"WESHER_FORWARD_FROM": "192.168.7.0/24,192.168.8.0/24"}
+    wanted = {"WESHER_FORWARD_FROM": "192.168.7.0/25,192.168.9.0/24"}
+    narrowed = narrow(present, wanted)
+    assert narrowed == {"WESHER_FORWARD_FROM": "192.168.7.0/25"}
+    assert [only_closes(present, new) for new in (narrowed, {}, wanted)] == [True, True, False]
+    assert narrow(narrowed, present) == {}
