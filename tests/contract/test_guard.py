@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -208,3 +209,12 @@ def test_a_kernel_without_the_bridge_family_trusts_bridges_by_name(
 
     bench.host.inside.ip("link set vmbr0 down", "link set vmbr0 name docker0", "link set docker0 up")
     until(lambda: enters(bench) == [True, True], 10, "the bridge is up again")
+
+
+@pytest.mark.parametrize("rules", ["", "web*:5432"])
+def test_other_programs_can_still_list_the_ruleset_as_json(bench: Bench, rules: str) -> None:
+    bench.start(rules)
+    for commands in ("", "nft add table ip own", "nft flush ruleset"):
+        bench.nft(commands)
+        for what in ("ruleset", "chains"):
+            assert json.loads(bench.nft(f"nft --json list {what}"))["nftables"]

@@ -19,6 +19,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from enum import IntEnum, IntFlag
+from ipaddress import IPv4Network
 from typing import Final, NamedTuple
 
 from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
@@ -78,6 +79,7 @@ _ETHERTYPES: Final = {4: 0x0800, 6: 0x86DD}
 
 _ADDRESS_TYPES: Final = {4: 7, 6: 8}
 """ipv4_addr and ipv6_addr. The kernel only stores a set's type, so that nft can print the elements."""
+_UNUSED_SET_ID: Final = 0xFFFF
 _PORT_TYPE: Final = 13  # inet_service
 _TYPE_BITS: Final = 6  # of each part in the type of a concatenation
 
@@ -233,6 +235,10 @@ def replace_table(
     yield delete_table(table)
     yield add_table(table, flags)
 
+    if TableFlag.OWNER in flags:
+        # Before 1.1, `nft --json list ruleset` reads a table's flag from freed memory, and its output breaks off there
+        # unless a set is listed next.
+        yield add_address_set(table, "unused", IPv4Network("0.0.0.0/0"), _UNUSED_SET_ID)
     yield from sets
     for chain in chains:
         yield add_chain(table, chain.name, chain.hook, chain.priority, chain.type)
