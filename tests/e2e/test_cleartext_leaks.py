@@ -243,7 +243,7 @@ def test_a_router_advertisement_cannot_replace_a_tunnel(make_pair: Callable[...,
 
 
 @pytest.mark.guards("T-59")
-def test_the_address_of_a_failed_member_stays_closed_until_the_node_stops(make_pair: Callable[..., Pair]) -> None:
+def test_the_address_of_a_failed_member_stays_closed_until_the_node_leaves(make_pair: Callable[..., Pair]) -> None:
     """Otherwise an attacker could drop the member's packets, wait for --retain-failed, and read everything that is sent
     to the member. `wesher forget` opens no address, because each member can cause the same."""
     pair = make_pair("--retain-failed", "1")
@@ -259,7 +259,7 @@ def test_the_address_of_a_failed_member_stays_closed_until_the_node_stops(make_p
     assert pair.leads_nowhere()
     pair.assert_nothing_in_clear()
 
-    pair.sender.daemons[0].signal(signal.SIGTERM)
+    pair.sender.wesher("leave")
     until(pair.is_open, 20, "the administrator has opened its address")
     until(lambda: "in clear:" in pair.capture.stdout_text(), 5, "the capture would have seen a packet")
 
@@ -280,7 +280,7 @@ def _kill_all(pair: Pair, running: Daemon) -> None:
 def test_a_crashed_node_leaves_the_addresses_of_its_peers_closed(
     make_pair: Callable[..., Pair], ends: Callable[[Pair, Daemon], None]
 ) -> None:
-    """The next start takes the closed addresses over, and a normal stop opens them."""
+    """The next start takes the closed addresses over, and its stop keeps them."""
     pair = make_pair()
     ends(pair, next(daemon for daemon in pair.sender.daemons if "--cluster-key-file" in daemon.argv))
 
@@ -301,7 +301,7 @@ def test_a_crashed_node_leaves_the_addresses_of_its_peers_closed(
 
 
 def test_a_helper_that_ends_after_the_linger_time_leaves_the_addresses_closed(make_pair: Callable[..., Pair]) -> None:
-    """Its agent has not returned. The next helper takes the closed addresses over, and a normal stop opens them."""
+    """Its agent has not returned. The next helper takes the closed addresses over, and its stop keeps them."""
     pair = make_pair(begin=lambda node: start_split(node, "--linger", "1"))
     _, helper, agent = pair.sender.daemons[:3]
     agent.kill()
@@ -314,7 +314,7 @@ def test_a_helper_that_ends_after_the_linger_time_leaves_the_addresses_closed(ma
     again = start_helper(pair.sender)
     again.signal(signal.SIGTERM)
     assert again.wait(10) == 0
-    assert pair.is_open()
+    assert pair.leads_nowhere()
 
 
 # --- who may open an address -----------------------------------------------------------------------------------------
@@ -359,30 +359,27 @@ def test_no_request_of_an_agent_opens_an_address(make_pair: Callable[..., Pair],
     pair.assert_nothing_in_clear()
     again.signal(signal.SIGTERM)
     assert again.wait(10) == 0
-    assert pair.is_open()
+    assert pair.leads_nowhere()
 
 
 @pytest.mark.guards("F-86")
-def test_a_restart_opens_no_address(make_pair: Callable[..., Pair], layout: Layout) -> None:
+def test_neither_a_restart_nor_a_stop_opens_an_address(make_pair: Callable[..., Pair], layout: Layout) -> None:
     """The units send SIGUSR2 for a restart, and SIGTERM for a stop. The node leaves the mesh in both cases."""
     runs: list[Running] = []
     pair = make_pair(begin=lambda node: runs.append(layout.start(node)))
-    for number in (signal.SIGUSR2, signal.SIGUSR2, signal.SIGTERM):
+    for number in (signal.SIGUSR2, signal.SIGTERM):
         runs[-1].signal(number)
         assert runs[-1].wait(10) == 0
         assert layout.leaves_no_trace(pair.sender)
-        if number == signal.SIGUSR2:
-            assert pair.leads_nowhere()
-            runs.append(layout.start(pair.sender))
-            await_mesh([pair.sender, pair.receiver])
-            pair.assert_nothing_in_clear()
-    assert pair.is_open()
+        assert pair.leads_nowhere()
+        runs.append(layout.start(pair.sender))
+        await_mesh([pair.sender, pair.receiver])
+        pair.assert_nothing_in_clear()
 
 
 def test_a_start_blocks_the_address_of_an_absent_node_again_until_a_leave(
     make_pair: Callable[..., Pair], layout: Layout
 ) -> None:
-    """A stop by hand removes the routes, as a reboot does."""
     runs: list[Running] = []
     pair = make_pair(begin=lambda node: runs.append(layout.start(node)))
     pair.receiver.wesher("leave")
@@ -390,6 +387,7 @@ def test_a_start_blocks_the_address_of_an_absent_node_again_until_a_leave(
     for has_left in (False, True):
         runs[-1].signal(signal.SIGTERM)
         assert runs[-1].wait(10) == 0
+        pair.sender.run("ip", "route", "flush", "type", "unreachable")  # as a reboot does
         assert pair.is_open()
         if has_left:
             pair.sender.wesher("leave", check=False)

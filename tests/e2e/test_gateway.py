@@ -17,7 +17,7 @@ import pytest
 from tests.lab import Daemon, Lab, Node, pages, until
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
-from tests.lab.mesh import managed_names, public_key, start, start_mesh, status
+from tests.lab.mesh import await_mesh, managed_names, public_key, start, start_mesh, status
 from tests.lab.namespaces import inside
 from wesher.common.config.options import GUESTS_FILE
 from wesher.common.wording.faults import Fault
@@ -116,7 +116,9 @@ def machines() -> Iterator[Machines]:
     """Return the machines when the gateway forwards packets."""
     with Lab(2) as lab:
         gateway, member = lab.nodes
-        _, helper = start_mesh([gateway, member])
+        start(gateway, "--routes", OFFICE)
+        helper = start(member, "--join", gateway.address)
+        await_mesh([gateway, member])
         made = Machines(gateway, member, helper, *(lab.add_node() for _ in range(4)))
         plug(gateway, "office", made.desk, "172.20.7.50")
         made.desk.run("ip", "address", "add", "172.20.7.200/24", "dev", "port")
@@ -378,7 +380,7 @@ def test_a_router_stays_a_router(router: Router) -> None:
     assert desk.ping("172.20.8.50")
     assert member.ping("172.20.7.50")
     assert not member.ping("172.20.8.50")
-    assert "a router even without wesher" in gateway.wesher("gateway", "--remove").stdout
+    assert "nothing is forwarded" in gateway.wesher("gateway", "--remove").stdout
     assert desk.ping("172.20.8.50")
     assert list_rules(gateway) == ""
 

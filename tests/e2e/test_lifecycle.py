@@ -403,7 +403,8 @@ def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[
     for pid, argv in {daemon.pid: ["helper"], **daemon.children()}.items():
         fields = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
         assert fields["Uid"].split() == [str(ORDINARY_UID)] * 4
-        assert int(fields["CapEff"], 16) == (1 << 12 if "helper" in argv else 0), argv
+        is_privileged = "helper" in argv or "wesher.launcher.firewall.keeper" in argv
+        assert int(fields["CapEff"], 16) == (1 << 12 if is_privileged else 0), argv
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(10) == 0
     assert has_nothing_left(first)

@@ -480,6 +480,7 @@ def test_the_main_process_ends_last(make_lab: Callable[[int], Lab]) -> None:
     daemon = start(node)
     until(lambda: status(node), 10, "up")
     others = daemon.children()
+    del others[all_of(daemon)["keeper"]]  # which logs nothing, and only exits after the helper
     assert len(others) == 4
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(15) == 0

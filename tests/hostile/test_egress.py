@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -12,6 +14,7 @@ from tests.lab.faults import assert_reports
 from tests.lab.installation import patch_package
 from tests.lab.lab import wesher_command
 from tests.lab.mesh import AGENT_UID, await_mesh, start, status
+from tests.lab.processes import all_of
 from tests.lab.split_layout import Split, as_user, start_agent, start_helper, start_split, start_wireguard
 from wesher.common.wording.faults import Fault
 
@@ -94,14 +97,18 @@ def test_two_meshes_that_share_a_user_both_work_and_stay_confined(lab: Lab, begi
     assert not can_send_locally(second, AGENT_UID)
 
 
-def test_by_hand_the_table_survives_a_flush_and_goes_with_the_daemon(lab: Lab) -> None:
+def test_by_hand_the_table_survives_a_flush_and_then_a_crash_until_the_node_leaves(lab: Lab) -> None:
     node = lab.nodes[0]
     daemon = start(node)
     until(lambda: status(node), 20, "up")
     node.run("nft", "flush", "ruleset")
     assert not can_send_locally(node, AGENT_UID)
+    until(lambda: "wesher-egress" in node.run("nft", "list", "tables").stdout, 5, "the keeper has restored its copy")
     daemon.kill()
-    until(lambda: can_send_locally(node, AGENT_UID), 5, "the table is gone")
+    assert not can_send_locally(node, AGENT_UID)
+    node.run("ip", "link", "delete", "wgoverlay", check=False)  # the kernel's WireGuard stays
+    node.wesher("leave")
+    assert can_send_locally(node, AGENT_UID)
 
 
 @pytest.mark.cures("AGENT_NOT_CONFINED")
@@ -119,6 +126,11 @@ def test_a_saved_copy_blocks_no_new_port_and_the_loss_of_the_table_is_reported(l
     node.run("nft", "-f", "/run/saved.nft")
     dial = f"import socket; socket.create_connection(('{other.address}', 7947), 5)"
     node.run(*as_user(AGENT_UID), "/usr/bin/python3", "-Ic", dial)
+    assert check(node) == ""
+
+    os.kill(all_of(split)["keeper"], signal.SIGKILL)
+    node.run("nft", "-f", "/run/saved.nft")
+    until(lambda: can_send_locally(node, AGENT_UID), 5, "the keeper's table is gone too")
     assert_reports(check(node), Fault.AGENT_NOT_CONFINED)
     in_container = node.run(*as_user(AGENT_UID), wesher_command(), "status", "--check", check=False)
     assert_reports(in_container.stdout, Fault.AGENT_NOT_CONFINED)
@@ -183,4 +195,4 @@ def test_without_nftables_the_node_starts_and_warns_once(lab: Lab, begin: Begin)
     start(other, "--join", node.address)
     await_mesh(lab.nodes)
     assert daemon.stderr_text().count("nf_tables") == 1
-    assert check(node) == ""
+    assert_reports(check(node), Fault.GUARD_REFUSED)
