@@ -18,6 +18,7 @@
     keeping    Exempts the mesh file's guests from all masquerading into a tunnel, including that of other programs.
     leaving    Masquerades, so that replies come back through this node.
     vouching   Has the last word on those guests, whom other nodes admit by their addresses; see `_list_vouching_rules`.
+    answering  Sends the answers to the guests through `access_N_answers`, the mirror image of `access_N`.
 
 `arriving` runs before the DNAT that publishes container ports, and so needs no exception for them. It assumes nothing
 about what a node or guest sends, because their users can modify their software.
@@ -230,6 +231,7 @@ def _list_optional_chains(
     returning   completes the translation of this node's public address (see `_list_web_rules`)
     keeping     keeps the source addresses of the mesh file's guests from being masqueraded
     vouching    lets other nodes trust those addresses
+    answering   ends a stream to a guest that has lost its right to it
     """
     queries = _match_queries(family, forwarding)
     if queries:
@@ -255,6 +257,30 @@ def _list_optional_chains(
     if forwarding.guests_mesh and forwarding.guests_net:
         vouching = _list_vouching_rules(forwarding, file_guests)
         yield _Chain("vouching", vouching, "filter hook postrouting priority srcnat + 100")
+
+    access_chains = _name_access_chains(forwarding)
+    for name, access_rules in access_chains.items():
+        yield _Chain(f"{name}_answers", _list_access_rules(family, forwarding.guests, access_rules, is_answer=True))
+    if access_chains:
+        # This comes after a container's answer has been given the published port again.
+        answering = [*_list_unfiltered_answers(family, forwarding), *(f"jump {name}_answers" for name in access_chains)]
+        yield _Chain("answering", answering, "filter hook postrouting priority srcnat + 100")
+
+
+def _list_unfiltered_answers(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the rules that accept every packet but the answers to what a guest has sent through `access_N`."""
+    yield f"oifname != {_quote(GUESTS_INTERFACE)} accept"
+    yield "ct direction original accept"
+    yield "ct state { invalid, related, untracked } accept"
+    yield f"iifname {_format_tunnels(forwarding.guest_overlays)} accept"
+    if any(guest.names for guest in forwarding.guests):
+        yield f"{family} saddr {forwarding.guests_address} meta l4proto {{ tcp, udp }} th sport 53 accept"
+
+    exit_guests = [guest for guest in forwarding.guests if guest.has_exit]
+    if exit_guests:
+        subnets = _list_subnets(forwarding.overlays)
+        from_internet = f"{_match_public(forwarding, subnets, side='saddr')} fib saddr type unicast"
+        yield f"ip daddr {_format_addresses(exit_guests)} {from_internet} accept"
 
 
 def _format_table(family: str, chains: Iterable[_Chain]) -> str:
@@ -452,13 +478,20 @@ def _name_access_chains(forwarding: Forwarding) -> dict[str, Sequence[AccessRule
     return {f"access_{number}": rules for number, rules in enumerate(rule_sets)}
 
 
-def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule]) -> Iterator[str]:
+def _list_access_rules(
+    family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule], *, is_answer: bool = False
+) -> Iterator[str]:
     """Yield a chain that applies the `access_rules` to each guest as if it were a node of that name.
 
     A packet that a rule allows, or a ping to this host, returns to `arriving`, which still checks the guest's reach.
+    With `is_answer`, the chain is for the packets in the other direction.
     """
+    if is_answer:
+        guest_address, server_address, server_port, ping = "daddr", "saddr", "sport", "echo-reply"
+    else:
+        guest_address, server_address, server_port, ping = "saddr", "daddr", "dport", "echo-request"
     icmp = "icmp" if family == "ip" else "icmpv6"
-    yield f"fib daddr type local {icmp} type echo-request return"
+    yield f"fib {server_address} type local {icmp} type {ping} return"
 
     for rule in access_rules:
         named_guests = [guest for guest in guests if select_rules(guest, [rule])]
@@ -467,12 +500,12 @@ def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Seque
         if rule.destination is not None and get_family(rule.destination.version) != family:
             continue
 
-        match = f"{family} saddr {_format_addresses(named_guests)}"
+        match = f"{family} {guest_address} {_format_addresses(named_guests)}"
         if rule.destination is not None:
-            match += f" {family} daddr {rule.destination}"
+            match += f" {family} {server_address} {rule.destination}"
         if rule.ports:
             ports = [_format_port_range(first, last) for first, last in rule.ports]
-            match += f" meta l4proto {{ tcp, udp }} th dport {_format_set(ports)}"
+            match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ports)}"
         yield f"{match} return"
     yield "drop"
 
@@ -568,12 +601,12 @@ def _match_guests(guests: Sequence[Guest]) -> str:
     return f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_addresses(guests)}"
 
 
-def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = ()) -> str:
-    """Return the match for public IPv4 destinations, other than the overlay nets and `excluded`."""
+def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = (), side: str = "daddr") -> str:
+    """Return the match for public IPv4 addresses on one `side`, other than the overlay nets and `excluded`."""
     overlay_nets = [overlay.net for overlay in forwarding.overlays]
     barred_networks = _merge([*NOT_PUBLIC, *overlay_nets, *excluded])
     barred_ipv4_networks = [network for network in barred_networks if network.version == 4]
-    return f"ip daddr != {_format_set(barred_ipv4_networks)}"
+    return f"ip {side} != {_format_set(barred_ipv4_networks)}"
 
 
 def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
