@@ -18,8 +18,8 @@ from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
-from wesher.common.output.messages import UserError
-from wesher.common.service.instance import Instance, Settings
+from wesher.common.output.messages import UserError, warn
+from wesher.common.service.instance import BadSettingsFile, Instance, Settings
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import has_systemd, show_unit
 from wesher.gateway.exit_filter import read_exit_filter
@@ -146,16 +146,19 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
 
     If `mistakes` is a list and this process is root, append the error to the list instead, and return a substitute.
     """
-    settings = instance.read_settings()
     defaults = Settings({})
     interface = instance.name or defaults.parse("interface")  # a guess, which stays if --interface is invalid
-    rules = _parse_rules(settings.get_text("allow"))
+    rules: tuple[AccessRule, ...] = (NOBODY,)  # unless the file can be read
     try:
+        settings = instance.read_settings(None if mistakes is None else warn)
+        rules = _parse_rules(settings.get_text("allow"))
         interface = settings.parse("interface")
         net = settings.parse("overlay-net")
         routes = settings.parse("routes") or ()
         forward_from = settings.parse("forward-from") or ()
         return Overlay(interface, net, _get_subnets(routes), rules, forward_from)
+    except BadSettingsFile as error:
+        mistake: UserError = error
     except ValueError as error:
         mistake = UserError(f"the settings in {instance.settings_file} are invalid: {error}")
 

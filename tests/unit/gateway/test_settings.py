@@ -71,3 +71,18 @@ def test_until_the_helper_runs_guests_get_no_more_than_the_rules_in_the_file(
     phone = Guest("phone", "", ip_address("172.31.87.2"), ())
     assert overlay.access_rules
     assert [rule.ports for rule in select_rules(phone, overlay.access_rules)] == ports
+
+
+def test_an_unusable_file_admits_no_guest_and_spares_the_other_mesh(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(instance, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(settings, "read_plan", lambda: None)
+    monkeypatch.setattr(settings, "find_helper", {"lab": object()}.get)
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    (tmp_path / "wesher").write_text("export WESHER_ALLOW=phone:22\n")
+    (tmp_path / "wesher-lab").write_text("WESHER_ROUTES=192.168.7.0/24\n")
+    first, lab = settings.read_overlays([])
+    assert first.access_rules
+    assert not select_rules(Guest("phone", "", ip_address("172.31.87.2"), ()), first.access_rules)
+    assert lab.subnets == [ip_network("192.168.7.0/24")]
