@@ -19,8 +19,8 @@ ip link set cable up
 ip address add 10.20.30.{number}/24 dev office
 ip link set office up
 """
-"""Two networks and an IPv6 address of the provider. The second network is inside the default overlay net, so the server
-needs the README's step for that."""
+"""Two networks and an IPv6 address of the provider. The second network is inside 10.0.0.0/8, which a new mesh must
+therefore not take."""
 
 SUDO: Final = '#!/bin/sh\nexec "$@"\n'
 
@@ -29,7 +29,7 @@ def read_quick_start(first_address: str = "192.168.77.11") -> tuple[str, str, st
     """Return the commands that install wesher, start the first node, and add another."""
     return (
         pages.README.find("sudo sh wesher-"),
-        pages.README.find("sudo wesher set overlay-net="),
+        pages.README.find("sudo systemctl enable --now wesher"),
         pages.README.find("ssh db1 sudo wesher invite --installer").replace("db1.example.com", first_address),
     )
 

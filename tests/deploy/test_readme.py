@@ -62,7 +62,7 @@ def test_the_quick_start_of_the_readme_makes_a_mesh(machines: list[Machine]) -> 
     machines[2].run_ok("ln", "-sf", "bash", "/bin/sh")
     run(machines[0], "".join(start))
     for name in NAMES[1:]:
-        assert f"{name} is in the mesh: 10.70." in run(machines[0], add.replace("web1", name))
+        assert f"{name} is in the mesh: 10." in run(machines[0], add.replace("web1", name))
 
     for own, machine in zip(NAMES, machines, strict=True):
         until(partial(has_members, machine, 2), 30, "all are members")
