@@ -57,6 +57,8 @@ def apply_plan(
 
     warnings = []
     if not {"WESHER_ACCEPT_ROUTES", "WESHER_INSIDE", "WESHER_ROUTES"}.isdisjoint(plan.changed):
+        if plan.service is not None:
+            update_setup(service=unit)  # so that the fix is a `wesher set` for this service
         warnings = _describe_local_overlaps(plan.options)
 
     if not plan.is_running:

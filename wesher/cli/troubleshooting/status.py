@@ -176,8 +176,10 @@ def _format_subnet_notes(status: NodeStatus, max_width: int | None) -> Iterator[
     local network. That is no problem, because the subnet works as it would anywhere else."""
     if not status.subnets:
         return
+    from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415 - most nodes accept no subnet
     from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps  # noqa: PLC0415 - most nodes accept no subnet
 
+    update_setup(service=find_helper_service(str(status.node.interface)))  # for the fix
     subnets = SubnetSettings.of_helper(str(status.node.interface))
     for part in subnets.inside_parts:
         note = f"this host is inside {part}, and reaches it directly and unencrypted whenever it is attached to it"
