@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from ipaddress import ip_network
 from typing import Final
 
 import pytest
@@ -67,3 +68,9 @@ def test_a_node_that_has_only_saved_its_settings_does_not_count_as_closed(desk: 
     desk.network.hosts["web1"].lie = lambda answer: Done(needs_restart=True) if isinstance(answer, Done) else answer
     screen = desk.run("revoke bob-phone --yes").screen
     assert ("on web1 may STILL be open" in screen, "has been taken away" in screen) == (True, False)
+
+
+def test_access_does_not_take_another_mesh_for_a_hub_without_guests(desk: Desk) -> None:
+    desk.network.hosts["hub1"].lie_about_itself(net=ip_network("10.71.0.0/16"))
+    done = desk.run("access web1:443")
+    assert (done.status, "`unit`" in done.screen, "Port 443" in done.out) == (1, True, False)

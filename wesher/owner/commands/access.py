@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
@@ -30,7 +31,7 @@ from wesher.owner.guests.exit_view import ExitView
 from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
-from wesher.owner.remote.session import read_facts, require_running
+from wesher.owner.remote.session import check_mesh, read_facts, require_running
 from wesher.owner.remote.ssh import Host, HostError
 
 _MAX_NAMES: Final = 400  # in one cell
@@ -158,7 +159,7 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
 
     with project.open_session() as session:
         session.log_in(list_logins(inventory))
-        facts = session.each("reading its state", _read_running_facts)
+        facts = session.each("reading its state", partial(_read_running_facts, inventory=inventory))
         nodes = census.list_running(facts)
         sources = Sources.find(source, inventory, facts)
         members = check_members(session, file, facts, selection)
@@ -319,9 +320,10 @@ def _warn_of_expiry_problems(inventory: Inventory, facts: Mapping[str, Facts]) -
             terminal.warn(problem)
 
 
-def _read_running_facts(host: Host) -> Facts:
+def _read_running_facts(host: Host, inventory: Inventory) -> Facts:
     facts = read_facts(host, with_statements=True)
     require_running(facts)
+    check_mesh(host, facts, inventory)
     return facts
 
 
