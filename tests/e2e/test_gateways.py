@@ -155,6 +155,6 @@ def check_restarts(lab: Lab, begin: Callable[..., Split]) -> None:
 
     accepting.signal(signal.SIGTERM)
     assert accepting.wait(10) == 0
-    assert "unreachable" not in member.run("ip", "route", "show", office.net).stdout
+    assert "unreachable" in member.run("ip", "route", "show", office.net).stdout
     begin(member, *join, "--accept-routes", office.net)
     until(reaches_network, 10, "the member reaches the network after a restart of its helper")

@@ -64,7 +64,8 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
         ("ok", f"{NETWORK} is not accepted from other nodes, because this node advertises it itself"),
         (
             "warning",
-            "192.168.77.0/24: this host has its own route to 192.168.77.0/24, which it uses instead of a gateway",
+            "192.168.77.0/24 overlaps this host's own network 192.168.77.0/24, but connections to it go through the "
+            "tunnel",
         ),
     ]
 

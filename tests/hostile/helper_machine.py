@@ -257,6 +257,7 @@ class HelperMachine:
         resting = self._resting - Counter(for_names if "--no-etc-hosts" in self._options else ())
         resting += Counter((REVOKED_KEYS,) if "--owner" in self._options else ())
         resting += Counter(("netlink",) if "--allow" in self._options else ())
+        resting += Counter(("/etc/resolv.conf", "inotify") if "--accept-routes" in self._options else ())
         until(lambda: descriptors(pid) == resting, 10, "the helper's descriptors are those it began with")
 
 
