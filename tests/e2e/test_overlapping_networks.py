@@ -361,7 +361,7 @@ def test_a_gateway_is_inside_its_own_routes(make_lab: Callable[[int], Lab]) -> N
 def test_the_hosts_own_containers_keep_their_part_of_an_accepted_subnet(make_lab: Callable[[int], Lab]) -> None:
     lab = make_lab(4)
     home = Home(lab, IPV4, is_whole_lan=True, is_in_hotel=True)
-    part = list(ip_network(IPV4.lan).subnets())[1]
+    part = ip_network("172.20.173.128/25")
     serve(add_container(lab, home.laptop, str(part)), "container", IPV4)
 
     until(lambda: call(home.laptop, str(part[2])) == f"container {part[1]}", 20, "the host reaches its container")
