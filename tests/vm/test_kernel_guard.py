@@ -1,4 +1,4 @@
-"""The guard with the kernel's WireGuard, on an older kernel than the other tests'. The tests are those of other tiers."""
+"""The guard with the kernel's WireGuard, on Debian 12's kernel. The tests are those of other tiers."""
 
 from __future__ import annotations
 
