@@ -28,9 +28,14 @@ def remove_firewall(interface: str, confined_uid: str = "") -> None:
         time.sleep(_POLL_INTERVAL_S)
 
     lasting_table = name_lasting_table(interface)
-    for table in (lasting_table, lasting_table.rstrip()):
-        with suppress(OSError):
-            if nft.has_table(table):
-                with nft.open_netfilter() as netfilter:
-                    commit(netfilter, [nft.delete_table(table)])
-                    commit(netfilter, nft.move_to_bridge_family([nft.delete_table(table)]))
+    delete_copy(lasting_table)
+    delete_copy(lasting_table.rstrip())
+
+
+def delete_copy(table: str) -> None:
+    """Delete a copy of the firewall if it exists: a table in the family `inet`, and any namesake in `bridge`."""
+    with suppress(OSError):
+        if nft.has_table(table):  # asking is much faster than a failed change
+            with nft.open_netfilter() as netfilter:
+                commit(netfilter, [nft.delete_table(table)])
+                commit(netfilter, nft.move_to_bridge_family([nft.delete_table(table)]))

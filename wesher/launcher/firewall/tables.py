@@ -41,6 +41,7 @@ from wesher.launcher.firewall import guard as guard_rules
 from wesher.launcher.firewall import keeper
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import RESTORED_CHAIN, name_lasting_table, name_owned_table
+from wesher.launcher.firewall.removal import delete_copy
 from wesher.launcher.sandbox import egress as egress_rules
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.landlock import Grants
@@ -113,7 +114,7 @@ def load_firewall(
 def _load_lasting_copy(netfilter: Netlink, guard: Guard, egress: Egress | None) -> bool:
     """Load the lasting copy, and return whether the kernel has accepted its bridge table. Raises OSError."""
     table = name_lasting_table(guard.pinned.interface)
-    nft.delete_if_present(table.rstrip())  # a copy from a saved ruleset
+    delete_copy(table.rstrip())  # one from a saved ruleset
     try:
         commit(netfilter, _list_changes(guard, egress, table, TableFlag(0), has_bridge_table=True))
     except OSError:
