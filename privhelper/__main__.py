@@ -212,8 +212,8 @@ def _clean_up(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None
     try:
         if hands_over:  # the tunnels stay up for the next helper
             mesh.save()
-        elif lifetime.is_stopping:  # we were told to stop or restart, so the names may go too
-            try_all(mesh.take_down, lambda: mesh.close_hosts_file(keeps_names=lifetime.has_successor))
+        elif lifetime.is_stopping:  # we were told to stop or restart, so some names may go too
+            try_all(mesh.take_down, lambda: mesh.close_hosts_file(is_blocked_at_boot=lifetime.has_successor))
         else:  # after an error or the agent's exit, the tunnels go, but the names stay
             mesh.take_down()
     except OSError as error:

@@ -14,8 +14,8 @@ the only agent, or the helper listens on a socket and serves one agent after ano
     a violation                   exit 1, because the agent is broken or hostile (__main__.py)
     the link or key is gone       exit 1 (__main__.py)
 
-**No exit unblocks an address** (routes.py), because other programs go on sending. Only a signal removes the names from
-the hosts file, and only without a successor (names.py). A signal comes from an administrator, never from an agent.
+**No exit unblocks an address** (routes.py), because other programs go on sending. Only a signal can remove the names
+from the hosts file (`Mesh.close_hosts_file`). A signal comes from an administrator, never from an agent.
 
 RESTART comes from a signal too, or from the hosts file being replaced. The next helper always inherits the blocked
 addresses. A *successor*, which the service manager starts right away, also inherits the link with its key, peers and

@@ -270,18 +270,19 @@ class Mesh:
         own_address = self.routes.assigned if self.routes.assigned in self.blocked else None
         return self.names.write(held=held_addresses, own_address=own_address)
 
-    def close_hosts_file(self, *, keeps_names: bool) -> None:
+    def close_hosts_file(self, *, is_blocked_at_boot: bool) -> None:
         """Finish a stop that the administrator has asked for, by writing the hosts file for the last time. Call
         `take_down` first.
 
-        With `keeps_names`, the names stay in the hosts file. A name must never point to an address that isn't blocked,
-        so that is safe only for a service, which blocks the recorded addresses again at boot.
+        The names stay, or programs would ask the DNS and connect unencrypted. But unless a service blocks the recorded
+        addresses at boot, the names will then point to open ones. A name with a suffix can't fall back on the DNS, so
+        in that case it is safer removed.
         """
         hosts = self.names.hosts
         if hosts is None:
             return
 
-        if not keeps_names:
+        if self.pinned.hosts_suffix and not is_blocked_at_boot:
             hosts.write({}, at_exit=True)
         elif not hosts.is_replaced():
             # Only the addresses in the record are blocked again at boot.

@@ -370,7 +370,7 @@ def test_neither_a_restart_nor_a_stop_opens_an_address(make_pair: Callable[..., 
     for number in (signal.SIGUSR2, signal.SIGTERM):
         runs[-1].signal(number)
         assert runs[-1].wait(10) == 0
-        assert layout.leaves_no_trace(pair.sender)
+        assert layout.leaves_no_trace(pair.sender, but_held={pair.receiver.name})
         assert pair.leads_nowhere()
         runs.append(layout.start(pair.sender))
         await_mesh([pair.sender, pair.receiver])

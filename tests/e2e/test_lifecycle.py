@@ -295,7 +295,7 @@ def test_more_signals_do_not_disturb_a_leave(pair: tuple[Node, Running, Node], l
 
     assert running.wait(10) == 0
     until(lambda: states(other) == {node.name: "left"}, 2, "the other node knows that it has left")
-    assert layout.leaves_no_trace(node)
+    assert layout.leaves_no_trace(node, but_held={other.name})
 
 
 def test_sigterm_to_the_agent_ends_the_whole_node_in_the_launched_layout(make_lab: Callable[[int], Lab]) -> None:
@@ -361,7 +361,6 @@ def test_a_helper_without_an_agent_ends_at_once(make_lab: Callable[[int], Lab]) 
 def test_an_agent_that_hangs_delays_a_stop_by_ten_seconds(make_lab: Callable[[int], Lab]) -> None:
     """Then the helper removes everything without the agent. The exit status is 1, because the agent has sent no BYE."""
     first, second = make_lab(2).nodes
-    before = first.hosts()
     running = start_mesh([first, second])[0]
     os.kill(running.agent_pid, signal.SIGSTOP)
 
@@ -369,8 +368,7 @@ def test_an_agent_that_hangs_delays_a_stop_by_ten_seconds(make_lab: Callable[[in
 
     assert running.wait(20) == 1
     assert "the agent did not stop within 10 s" in running.stderr_text()
-    assert has_nothing_left(first)
-    assert before == first.hosts()
+    assert has_nothing_left(first, but_held={second.name})
 
 
 # --- starts by an ordinary user, or without a hosts file --------------------------------------------------------------

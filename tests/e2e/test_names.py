@@ -40,7 +40,7 @@ def test_the_later_of_two_nodes_with_one_name_reports_the_problem(
 
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(20) == 0
-    assert layout.leaves_no_trace(later)
+    assert layout.leaves_no_trace(later, but_held={first.name})
     assert states(first) == {name: "alive"}
     assert peer_keys(first) == {key}
     assert f"node '{name}' left" not in running.stderr_text()

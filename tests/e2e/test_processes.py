@@ -304,7 +304,7 @@ def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[
 
 @pytest.mark.guards("C-76")
 def test_a_start_after_a_kill_removes_the_old_hosts_lines(make_lab: Callable[[int], Lab]) -> None:
-    """A killed helper leaves them. The next helper takes them over, and removes them when it stops."""
+    """A killed helper leaves them. The next helper takes them over, so that `leave` removes them."""
     lab = make_lab(2)
     node = lab.nodes[0]
     before = node.hosts()
@@ -319,6 +319,7 @@ def test_a_start_after_a_kill_removes_the_old_hosts_lines(make_lab: Callable[[in
     again.signal(signal.SIGTERM)
 
     assert again.wait(10) == 0
+    node.wesher("leave")
     assert before == node.hosts()
 
 

@@ -134,7 +134,7 @@ def test_a_restart_in_one_cluster_does_not_affect_another_on_the_same_machine(
     running[SECOND].signal(signal.SIGTERM)
     assert 0 == running[SECOND].wait(10)
 
-    assert layout.leaves_no_trace(first, SECOND)
+    assert layout.leaves_no_trace(first, SECOND, but_held=managed_names(first, SECOND).keys())
     assert is_pair(nodes, INTERFACE)
     until(lambda: old not in peer_keys(second, SECOND), 2, "the others of the second cluster dropped it")
 

@@ -142,7 +142,8 @@ def test_a_node_leaves_the_mesh_if_its_helper_is_stopped(pair: tuple[Split, Node
     until(lambda: states(second) == {split.node.name: "left"}, 2, "the other node knows that it has left")
     until(lambda: not peer_keys(second) and held_names(second), 2, "the other node has dropped its peer")
     assert (split.agent.wait(10), split.helper.wait(10)) == (0, 0)
-    assert has_only_a_bare_link(split.node)
+    assert has_only_a_bare_link(split.node, but_held={second.name})
+    split.node.wesher("leave")
     assert clean == split.node.hosts()
     assert split.wireguard.alive()
     assert complaints(split.stderr_text()) == []
@@ -158,7 +159,7 @@ def test_a_node_leaves_the_mesh_if_helper_and_agent_are_stopped_together(pair: t
 
     assert (split.agent.wait(10), split.helper.wait(10)) == (0, 0)
     until(lambda: states(second) == {split.node.name: "left"}, 2, "the other node knows that it has left")
-    assert has_only_a_bare_link(split.node)
+    assert has_only_a_bare_link(split.node, but_held={second.name})
 
 
 def test_the_next_helper_takes_over_the_tunnels_of_a_killed_one(pair: tuple[Split, Node]) -> None:

@@ -161,7 +161,7 @@ class HelperMachine:
         assert helper.alive(), helper.stderr_text()
 
     def stop(self) -> None:
-        """Stop the helper by hand, without a connected agent, and then unblock the addresses."""
+        """Stop the helper by hand, without a connected agent, and then release the names and addresses."""
         if self._helper is not None and self._helper.alive():
             self.ensure_helper(*self._options)
             self._await_rest()  # otherwise the last agent would count as connected during the stop
@@ -169,8 +169,8 @@ class HelperMachine:
             self._helper.signal(15)
             assert self._helper.wait(15) == 0, self._helper.stderr_text()
             assert [] == self.errors()
-            assert not read_host(self.node).mesh_state.lines
             self.node.wesher("leave", check=False)  # which fails if nothing was blocked
+            assert not read_host(self.node).mesh_state.lines
             assert not read_host(self.node).mesh_state.closed
 
     def await_end(self) -> None:

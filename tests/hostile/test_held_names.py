@@ -140,9 +140,10 @@ def test_filling_the_disk_keeps_no_name_out_of_the_record(machine: HelperMachine
         node.run("umount", directory)
 
 
-def test_a_stop_removes_the_names_only_if_no_boot_will_block_their_addresses(machine: HelperMachine) -> None:
+@pytest.mark.parametrize("is_service", [True, False])
+def test_an_agent_cannot_release_a_name_during_a_stop(machine: HelperMachine, is_service: bool) -> None:
     machine.stop()
-    machine.start_helper(*OWNED, is_service=True)
+    machine.start_helper(*OWNED, is_service=is_service)
     helper = machine.ensure_helper(*OWNED)
     with closing(machine.connect(At.ADDRESSED)) as agent:
         agent.set([DATABASE])
@@ -151,10 +152,6 @@ def test_a_stop_removes_the_names_only_if_no_boot_will_block_their_addresses(mac
         agent.request(Op.BYE)
     assert helper.wait(15) == 0
     assert_is_held(machine)
-
-    machine.ensure_helper(*OWNED)
-    machine.stop()
-    assert not machine.mesh_state().lines
 
 
 def find_heir() -> Peer:

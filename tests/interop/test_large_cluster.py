@@ -24,10 +24,11 @@ STOP_LIMIT_S = 2
 
 
 def assert_quick_stop(node: Node, daemon: Daemon, before: bytes) -> None:
-    """Send SIGTERM, and assert that nothing is left after two seconds."""
+    """Send SIGTERM, and assert that the node ends within two seconds, and that `leave` removes the rest."""
     daemon.signal(signal.SIGTERM)
     until(lambda: not daemon.alive(), STOP_LIMIT_S, f"{node.name} has ended after SIGTERM")
     assert daemon.wait(1) == 0
+    node.wesher("leave")
     assert has_nothing_left(node)
     assert node.hosts() == before
 

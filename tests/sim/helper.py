@@ -294,7 +294,7 @@ class Helper:
             self.mesh.take_down()
         if lifetime.is_stopping:
             with suppress(OSError):
-                self.mesh.close_hosts_file(keeps_names=lifetime.has_successor)
+                self.mesh.close_hosts_file(is_blocked_at_boot=lifetime.has_successor)
         self.kill()
         for line in self._connections:
             line.end()

@@ -65,7 +65,7 @@ def test_a_mesh_on_the_kernels_wireguard_survives_a_lost_link_and_leaves_nothing
     assert public_key(first) != key
     leaver.signal(signal.SIGTERM)
     assert leaver.wait(60) == 0
-    assert has_nothing_left(second)
+    assert has_nothing_left(second, but_held={first.name})
     until(lambda: not peer_keys(first), 5, "the other has dropped its tunnel")
     assert set(managed_names(first)) == {second.name}
 

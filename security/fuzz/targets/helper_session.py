@@ -346,14 +346,14 @@ class Life:
             assert holder is None or holder.name.lower() in (folded, bare), "a name for another node"
 
     def end(self) -> None:
-        """Take everything down, as after a stop by hand. If the kernel works, only the blocks may remain."""
+        """Take everything down, as after a stop by hand. If the kernel works, only blocks and bare names may remain."""
         self.kernel.recover()
         self.mesh.take_down()
-        self.mesh.close_hosts_file(keeps_names=False)
+        self.mesh.close_hosts_file(is_blocked_at_boot=False)
         assert (self.device.peers, self.device.allowed, self.device.key) == ({}, {}, None)
         assert (self.link.is_there, self.link.address) == (False, None)
         assert self.link.routes == set()
-        assert self.hosts.content == OPERATOR
+        assert self.hosts.content == OPERATOR or not self.suffix
         self.hosts.file.close()
 
 

@@ -106,7 +106,7 @@ class Helper:
     def stop(self, *, is_service: bool) -> None:
         """Do what the helper does after SIGTERM."""
         self.mesh.take_down()
-        self.mesh.close_hosts_file(keeps_names=is_service)
+        self.mesh.close_hosts_file(is_blocked_at_boot=is_service)
 
     def rebooted(self) -> Self:
         """Cut the power, and start the next helper."""

@@ -437,13 +437,10 @@ class Promises(RuleBasedStateMachine):
             elif how == "BYE":
                 self.helper.send(Op.BYE)
             elif how == "stop by hand":
-                self.named, self.blocked = {}, {}
                 self.helper.stop(is_service=False)
             elif how == "service's stop":
                 self.helper.stop(is_service=True)
                 assert len(self.helper.lines) <= 2 * self.pinned.max_peers
-        if how == "stop by hand":
-            self.blocked.clear()
         if how == "power cut":
             self.link.lose()
             self.link.blocked.clear()
@@ -486,12 +483,12 @@ class Promises(RuleBasedStateMachine):
         self._excuse_names(lambda claim: claim.peer.name.lower() in taken)
 
     def teardown(self) -> None:
-        """After any history, a stop by hand leaves nothing behind."""
+        """After any history, a stop by hand leaves no tunnel, and no name whose address is open."""
         self.kernel.mishaps.clear()
         self.kernel.watch = lambda *_: None
         self.helper.stop(is_service=False)
         assert self.helper.is_down()
-        assert (self.helper.lines, self.link.blocked) == (set(), set())
+        self.an_address_is_blocked_while_it_is_routed_or_named()
 
 
 class PromisesWithAnOwner(Promises):

@@ -676,12 +676,19 @@ def test_the_operators_line_wins_for_as_long_as_it_is_there(is_held: bool) -> No
     assert helper.lines == lines_of(node)
 
 
-def test_without_the_service_a_node_has_no_names_while_it_is_stopped_and_gets_them_back() -> None:
-    """Nothing would block the addresses after a reboot of its host."""
+def test_a_stop_by_hand_leaves_no_name_to_the_dns() -> None:
     helper = Helper().configured(A)
     helper.stop(is_service=False)
+    assert helper.lines == lines_of(A)
+
+
+def test_a_stop_by_hand_removes_names_with_a_suffix_and_the_next_start_restores_them() -> None:
+    """Nothing would block the addresses after a reboot of its host."""
+    helper = Helper(replace(PINNED, hosts_suffix="mesh")).configured(A)
+    before = helper.lines
+    helper.stop(is_service=False)
     assert helper.lines == set()
-    assert helper.rebooted().lines == lines_of(A)
+    assert helper.rebooted().lines == before != set()
 
 
 def test_a_name_does_not_outlast_the_service_if_its_address_could_not_be_recorded() -> None:
