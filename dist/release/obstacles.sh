@@ -7,7 +7,7 @@ obstacle() {
 }
 
 is_guard_new() {
-  [ -x /opt/wesher/current/bin/wesher ] && ! /opt/wesher/current/bin/wesher --help 2>&1 | grep -q -e --forward-from
+  [ -x /opt/wesher/current/bin/wesher ] && ! /opt/wesher/current/bin/wesher --forward-from= --version >/dev/null 2>&1
 }
 
 list_foreign_nat() {
