@@ -195,7 +195,6 @@ def test_a_reboot_with_mistakes_in_the_settings_blocks_as_before_and_a_new_inter
         address, own = join(machine, lan, member), status(machine)["node"]["overlay_addr"]
         machine.run_ok("rm", "/etc/credstore/wesher.cluster-key")
         mistakes = f"WESHER_OVERLAY_NET=10.0.0/8\nWESHER_ACCEPT_ROUTES={SUBNET}=gw1,172.20.8.1/24\n"
-        machine.run_ok("wesher", "set", "--force", f"accept-routes={SUBNET}=gw1")
         machine.write("/etc/default/wesher", f"WESHER_INTERFACE=mesh0\n{mistakes}")
         machine.shut_down()
     with boot(factory, releases, (machine.written_files, *machine.layers), lan, "port101") as machine:
