@@ -363,7 +363,7 @@ class Routes:
             self._delete(rt.DELETE_ROUTE, self._encode_direct(direct))
 
     def _confine_subnets(self) -> None:
-        """Add the subnets' tunnel routes to SUBNET_TABLE, and the rules that lead there."""
+        """Add the subnets' tunnel routes to SUBNET_TABLE, and the rules that select it."""
         # While the link has no address, the kernel would give a new connection the source address of a local network,
         # and its packets would pass for answers. So until then, the subnets stay blocked.
         try:

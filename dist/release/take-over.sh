@@ -79,7 +79,7 @@ options_in() {
   done
 }
 
-# Fail if this wesher would refuse the settings, which it would only find out once the Go wesher has stopped.
+# Fail if this wesher would refuse the settings, which would otherwise only show once the Go wesher has stopped.
 check_settings() {
   local problem
   problem=$("$(dirname "$0")/bin/wesher" service load wesher 2>&1) ||

@@ -12,7 +12,7 @@ from wesher.launcher.firewall.names import RESTORED_CHAIN
 
 
 def find_gap_in_guard(interface: str) -> Iterator[Diagnosis]:
-    """Yield a fault if the running helper has no guard. With CAP_NET_ADMIN, also if it is gone, or has been."""
+    """Yield a fault if the running helper has no guard. With CAP_NET_ADMIN, check for gaps since then too."""
     helper = find_helper(interface)
     if helper is None:
         return
