@@ -322,7 +322,8 @@ def test_the_node_leaves_the_mesh_if_both_containers_stop(pair: tuple[PodmanMach
     assert (("exited 0",) * 2) == (first.state("agent"), first.state("helper"))
     assert has_names(second, [first])
     assert closed_addresses(first.node) == 2  # the other node's, and its own
-    assert has_only_a_bare_link(first.node)
+    assert has_only_a_bare_link(first.node, but_held={second.node.name})
+    run(first, pages.CONTAINERS.find("sudo podman run --rm"))
     assert operators == first.node.hosts()
 
 

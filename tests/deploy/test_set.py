@@ -225,7 +225,7 @@ def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mes
         assert "allow=other,laptop:22" in mesh.server.run_ok("wesher", "set").split()
     assert_applied(set_over_ssh(mesh, "allow="))
     assert "wesher-wgoverlay" not in mesh.server.run_ok("nft", "list", "tables")
-    assert mesh.server.run_ok("systemctl", "show", "--value", "-p", "NFileDescriptorStore", HELPER) == "0\n"
+    assert mesh.server.run_ok("systemctl", "show", "--value", "-p", "NFileDescriptorStore", HELPER) == "1\n"
 
 
 def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an_upgrade(mesh: Mesh) -> None:

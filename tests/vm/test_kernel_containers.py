@@ -107,4 +107,4 @@ def test_sidecars_make_a_mesh_on_the_kernels_wireguard() -> None:
         machine.podman("stop", "--time=120", "agent", "helper", timeout=30)
         until(lambda: not peer_keys(other), 5, "the other has dropped its tunnel")
         assert set(managed_names(other)) == {node.name}
-        assert has_nothing_left(node)
+        assert has_nothing_left(node, but_held={other.name})

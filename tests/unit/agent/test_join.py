@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_network
 from random import Random
 from types import SimpleNamespace
 
@@ -36,6 +36,7 @@ class Dialler:
 
     def __init__(self, answers: Collection[Endpoint] = (), *, is_approved: bool = True) -> None:
         self.ownership = SimpleNamespace(needs_approval=not is_approved, is_refused=not is_approved, is_revoked=False)
+        self.session = SimpleNamespace(pinned=SimpleNamespace(node_name="me", overlay_net=ip_network("10.0.0.0/8")))
         self.answers = answers
         self.dialled: list[Endpoint] = []
 
