@@ -641,7 +641,7 @@ OWNER_OPTION: Final = Option("owner", "KEY,...", "", parse_owners, OptionGroup.O
 PINNED_OPTIONS: Final = (
     Option("overlay-net", "ADDR/MASK", "10.0.0.0/8", parse_overlay_net, OptionGroup.FIRST_START,
         "The network from which nodes get their overlay addresses. Must be the same on every node, and used by nothing "
-        "else."),
+        "else. The service picks a free /16 for a new mesh."),
     Option("static-addresses", None, "", str, OptionGroup.NAMES,
         "Accept nodes whose overlay address is not derived from their name. Without an owner, every node needs this if "
         "any sets --address."),
