@@ -124,8 +124,8 @@ _open: Final = click.option(
     metavar="NODE",
     multiple=True,
     shell_complete=_complete_node,
-    help="Agree that every node and guest can reach every port of NODE. --yes never implies this. With `apply`, you can "
-    "instead name a node's former public address, which the exit nodes then stop filtering.",
+    help="Agree that every node and guest can reach every port of NODE. --yes never implies this. With `apply`, you "
+    "can instead name a node's former public address, which the exit nodes then stop filtering.",
 )
 _allow_drift: Final = click.option(
     "--allow-drift",
