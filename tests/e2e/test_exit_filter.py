@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from tests.e2e.test_served_guests import ANNA, BOB, NET, SERVE, ask, make_key, tell
-from tests.lab import Lab, Node, make_public, until
+from tests.lab import Lab, Node, bound, make_public, until
 from tests.lab.datagrams import open_socket
 from tests.lab.guests import connect
 from tests.lab.mesh import start
@@ -97,6 +97,27 @@ def test_each_guest_reaches_only_the_public_ports_and_those_that_a_rule_opens_to
     tell(scene.hub, FilterExit(exit_filter=ExitFilter(entries)))
     assert scene.scan(scene.bob) == WHOLE_WEBSITE
     assert scene.scan(scene.anna) == WHOLE_WEBSITE | set(product([DATABASE], PORTS))
+
+
+def test_a_stream_to_a_guest_ends_when_its_port_is_closed(scene: Scene) -> None:
+    with ExitStack() as stack:
+        guest = stack.enter_context(open_socket(scene.bob.inside.pid))
+        streams = []
+        for port in (443, 5432):
+            server = stack.enter_context(open_socket(scene.world.inside.pid))
+            server.bind((DATABASE, port))
+            server.settimeout(bound(5))
+            guest.sendto(b"x", (DATABASE, port))
+            streams.append((server, server.recvfrom(1)[1]))
+
+        tell(scene.hub, FilterExit(exit_filter=ExitFilter((ENTRY,))))
+        for server, client in streams:
+            server.sendto(b"x", client)
+
+        senders = []
+        while select.select([guest], [], [], 1)[0]:
+            senders.append(guest.recvfrom(1)[1])
+        assert senders == [(DATABASE, 443)]
 
 
 def test_a_damaged_filter_closes_the_exit_until_it_is_replaced(scene: Scene) -> None:

@@ -18,7 +18,7 @@
     keeping    Exempts the mesh file's guests from all masquerading into a tunnel, including that of other programs.
     leaving    Masquerades, so that replies come back through this node.
     vouching   Has the last word on those guests, whom other nodes admit by their addresses; see `_list_vouching_rules`.
-    answering  Sends the answers to the guests through `access_N_answers`, the mirror image of `access_N`.
+    answering  Sends the answers to the guests through `access_N_answers` and `public_answers`, the mirror images.
 
 `arriving` runs before the DNAT that publishes container ports, and so needs no exception for them. It assumes nothing
 about what a node or guest sends, because their users can modify their software.
@@ -64,6 +64,10 @@ NOT_PUBLIC: Final = tuple(
 WEB_PORTS: Final = (80, 443)
 """The ports that a guest with an exit reaches at this node's own public address. A cloud's firewall may be all that
 protects the other ports."""
+
+_REQUEST_FIELDS: Final = ("saddr", "daddr", "dport", "echo-request")
+_ANSWER_FIELDS: Final = ("daddr", "saddr", "sport", "echo-reply")
+"""nft's words for the guest's address, the server's address and port, and a ping, in each direction."""
 
 _QUERY_LIMIT: Final = "limit rate over 100/second burst 150 packets"
 """For each guest. All share the name server's socket, which has room for a few hundred queries."""
@@ -261,14 +265,16 @@ def _list_optional_chains(
     access_chains = _name_access_chains(forwarding)
     for name, access_rules in access_chains.items():
         yield _Chain(f"{name}_answers", _list_access_rules(family, forwarding.guests, access_rules, is_answer=True))
-    if access_chains:
+    if _has_exit_filter(forwarding):
+        yield _Chain("public_answers", _list_exit_filter_rules(forwarding, is_answer=True))
+    if access_chains or _has_exit_filter(forwarding):
         # This comes after a container's answer has been given the published port again.
-        answering = [*_list_unfiltered_answers(family, forwarding), *(f"jump {name}_answers" for name in access_chains)]
+        answering = _list_answering_rules(family, forwarding)
         yield _Chain("answering", answering, "filter hook postrouting priority srcnat + 100")
 
 
-def _list_unfiltered_answers(family: str, forwarding: Forwarding) -> Iterator[str]:
-    """Yield the rules that accept every packet but the answers to what a guest has sent through `access_N`."""
+def _list_answering_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the chain `answering`, which judges the answers to what a guest has sent through `access_N` or `public`."""
     yield f"oifname != {_quote(GUESTS_INTERFACE)} accept"
     yield "ct direction original accept"
     yield "ct state { invalid, related, untracked } accept"
@@ -278,9 +284,14 @@ def _list_unfiltered_answers(family: str, forwarding: Forwarding) -> Iterator[st
 
     exit_guests = [guest for guest in forwarding.guests if guest.has_exit]
     if exit_guests:
-        subnets = _list_subnets(forwarding.overlays)
-        from_internet = f"{_match_public(forwarding, subnets, side='saddr')} fib saddr type unicast"
-        yield f"ip daddr {_format_addresses(exit_guests)} {from_internet} accept"
+        to_guests = f"ip daddr {_format_addresses(exit_guests)} fib saddr type unicast"
+        if _has_exit_filter(forwarding):
+            through_exit = _match_public(forwarding, _list_exit_exceptions(forwarding), side="saddr")
+            yield f"ip saddr {_format_filtered_addresses(forwarding)} {to_guests} {through_exit} jump public_answers"
+        yield f"{to_guests} {_match_public(forwarding, _list_subnets(forwarding.overlays), side='saddr')} accept"
+
+    for chain in _name_access_chains(forwarding):
+        yield f"jump {chain}_answers"
 
 
 def _format_table(family: str, chains: Iterable[_Chain]) -> str:
@@ -408,8 +419,7 @@ def _list_guest_rules(
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
     if _has_exit_filter(forwarding):
-        filtered = _format_set(sorted({entry.address for entry in forwarding.exit_filter.entries}))
-        yield f"ip daddr {filtered} {_match_exit(forwarding)} jump public"
+        yield f"ip daddr {_format_filtered_addresses(forwarding)} {_match_exit(forwarding)} jump public"
     if has_exit:
         yield f"{_match_exit(forwarding)} accept"
     for chain in _name_access_chains(forwarding):
@@ -486,10 +496,7 @@ def _list_access_rules(
     A packet that a rule allows, or a ping to this host, returns to `arriving`, which still checks the guest's reach.
     With `is_answer`, the chain is for the packets in the other direction.
     """
-    if is_answer:
-        guest_address, server_address, server_port, ping = "daddr", "saddr", "sport", "echo-reply"
-    else:
-        guest_address, server_address, server_port, ping = "saddr", "daddr", "dport", "echo-request"
+    guest_address, server_address, server_port, ping = _ANSWER_FIELDS if is_answer else _REQUEST_FIELDS
     icmp = "icmp" if family == "ip" else "icmpv6"
     yield f"fib {server_address} type local {icmp} type {ping} return"
 
@@ -532,23 +539,32 @@ def _match_exit(forwarding: Forwarding) -> str:
     """Return the match for the guests' packets to the Internet. Overlay nets and subnets may have public addresses too,
     and so may this host and whatever lies behind a tunnel, which only the routes can tell."""
     guests = [guest for guest in forwarding.guests if guest.has_exit]
-    excluded = _list_subnets(forwarding.overlays)
-    for guest in guests:
-        excluded += guest.excepted
-
     tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
     return (
-        f"{_match_guests(guests)} {_match_public(forwarding, excluded)} "
+        f"{_match_guests(guests)} {_match_public(forwarding, _list_exit_exceptions(forwarding))} "
         f"fib daddr type unicast fib daddr oif != 0 fib daddr oifname != {tunnels}"
     )
+
+
+def _list_exit_exceptions(forwarding: Forwarding) -> list[Network]:
+    """Return the networks to which the exit doesn't lead, even if their addresses are public."""
+    excepted = [network for guest in forwarding.guests if guest.has_exit for network in guest.excepted]
+    return [*_list_subnets(forwarding.overlays), *excepted]
 
 
 def _has_exit_filter(forwarding: Forwarding) -> bool:
     return bool(forwarding.exit_filter.entries) and any(guest.has_exit for guest in forwarding.guests)
 
 
-def _list_exit_filter_rules(forwarding: Forwarding) -> Iterator[str]:
-    """Yield the chain `public`, which lets through pings, and the ports that the exit's filter leaves open."""
+def _format_filtered_addresses(forwarding: Forwarding) -> str:
+    return _format_set(sorted({entry.address for entry in forwarding.exit_filter.entries}))
+
+
+def _list_exit_filter_rules(forwarding: Forwarding, *, is_answer: bool = False) -> Iterator[str]:
+    """Yield the chain `public`, which lets through pings, and the ports that the exit's filter leaves open. With
+    `is_answer`, yield the same for the opposite direction."""
+    guest_address, server_address, server_port, ping = _ANSWER_FIELDS if is_answer else _REQUEST_FIELDS
+
     guests_by_access: dict[tuple[Ports, tuple[Address, ...]], list[Guest]] = {}
     for guest in forwarding.guests:
         if not guest.has_exit:
@@ -560,12 +576,12 @@ def _list_exit_filter_rules(forwarding: Forwarding) -> Iterator[str]:
         for ports, addresses in addresses_by_ports.items():
             guests_by_access.setdefault((ports, tuple(addresses)), []).append(guest)
 
-    yield "icmp type echo-request return"
+    yield f"icmp type {ping} return"
     for (ports, destinations), guests in guests_by_access.items():
-        match = f"ip saddr {_format_addresses(guests)} ip daddr {_format_set(destinations)}"
+        match = f"ip {guest_address} {_format_addresses(guests)} ip {server_address} {_format_set(destinations)}"
         if ports != ALL_TRAFFIC:
             ranges = [_format_port_range(first, last) for first, last in ports]
-            match += f" meta l4proto {{ tcp, udp }} th dport {_format_set(ranges)}"
+            match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ranges)}"
         yield f"{match} return"
     yield "drop"
 
