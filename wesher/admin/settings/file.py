@@ -53,7 +53,7 @@ class SettingsFile:
         """Return the file of `wesher` or `wesher@NAME`. Raises CommandError for any other service."""
         instance = Instance.of_unit(unit)
         path = instance.settings_file
-        if os.path.exists(path):  # a broken link is a mistake, which must not pass for a missing file
+        if os.path.exists(path) or not os.path.islink(path):  # a broken link must not pass for a missing file
             path = os.path.realpath(path)
         return cls(path, instance.lock_file, instance)
 
