@@ -348,6 +348,7 @@ class Life:
     def end(self) -> None:
         """Take everything down, as after a stop by hand. If the kernel works, only blocks and bare names may remain."""
         self.kernel.recover()
+        self.hosts.unreadable = False
         self.mesh.take_down()
         self.mesh.close_hosts_file(is_blocked_at_boot=False)
         assert (self.device.peers, self.device.allowed, self.device.key) == ({}, {}, None)
