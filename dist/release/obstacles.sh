@@ -11,8 +11,10 @@ is_guard_new() {
 }
 
 list_foreign_nat() {
-  { nft list ruleset; iptables-save; ip6tables-save; iptables-legacy-save; ip6tables-legacy-save; } 2>/dev/null |
-    grep -Ei 'masquerade|snat' | grep -v wesher-guests
+  {
+    nft list ruleset | sed '/^table [a-z0-9]* wesher {/,/^}/d'
+    iptables-save; ip6tables-save; iptables-legacy-save; ip6tables-legacy-save
+  } 2>/dev/null | grep -E 'masquerade|snat (ip6? )?to|-j (MASQUERADE|SNAT)'
 }
 
 # The guard would cut off the networks that a table of the administrator's masquerades into the mesh.
