@@ -39,8 +39,10 @@ _LATE_IMPORTS: Final = (
     "nacl.bindings",
     "wesher.admin.diagnosis.remedies",
     "wesher.common.dns.contacts",
+    "wesher.common.service.running_helper",
     "wesher.gateway.exits",
     "wesher.launcher.keys",
+    "wesher.launcher.wireguard.overlaps",
 )
 """What commands import on demand once they have dropped root. If only root can read it, it is loaded beforehand."""
 
