@@ -88,6 +88,7 @@ def read_allowed_addresses(node: Node) -> list[str]:
     """Return the addresses in the sets of the access rules."""
     listed = json.loads(node.run("nft", "--json", "list", "ruleset").stdout)["nftables"]
     sets = [row["set"] for row in listed if "set" in row and row["set"]["table"] == name_table(INTERFACE)]
+    sets = [found for found in sets if found["type"] in ("ipv4_addr", "ipv6_addr")]
     return sorted(address for access_set in sets for address in access_set.get("elem", ()))
 
 

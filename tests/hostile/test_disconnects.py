@@ -122,7 +122,7 @@ def test_everything_is_removed_if_the_agent_disconnects_during_a_stop(machine: H
 
 
 def test_the_helper_ends_without_an_error_after_a_requested_bye(machine: HelperMachine) -> None:
-    """The exit status is 0, and nothing is left."""
+    """The exit status is 0, and only the blocked addresses and their names are left."""
     helper = machine.ensure_helper()
     agent = machine.connect(At.CONFIGURED)
     helper.signal(signal.SIGTERM)
@@ -132,8 +132,8 @@ def test_the_helper_ends_without_an_error_after_a_requested_bye(machine: HelperM
     assert helper.wait(5) == 0
     state = machine.mesh_state()
     assert state.is_down
-    assert not state.closed
-    assert not state.lines
+    assert state.lines
+    assert set(state.lines.values()) <= state.closed
 
 
 @pytest.mark.guards("T-21")
