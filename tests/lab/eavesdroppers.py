@@ -77,7 +77,9 @@ class Eavesdroppers:
         return self._sockets.enter_context(opened)
 
     def _run(self) -> None:
-        while not self._is_over.wait(_INTERVAL_S):
+        busy_s = 0.0
+        while not self._is_over.wait(max(_INTERVAL_S, 3 * busy_s)):  # an emulated machine must not starve
+            began = time.thread_time()
             for sender, label, address in self._probes:
                 with suppress(OSError):  # a blocked address
                     sender.sendto(label, (address, _PORT))
@@ -89,6 +91,7 @@ class Eavesdroppers:
                 with suppress(BlockingIOError):
                     while True:
                         self._inspect(tap.recv(20))
+            busy_s = time.thread_time() - began
 
     def _inspect(self, header: bytes) -> None:
         source, destination = ip_address(header[12:16]), ip_address(header[16:20])
