@@ -112,6 +112,7 @@ def test_a_hosts_file_without_a_final_line_end_gains_nothing_else(make_lab: Call
 
     daemons[1].signal(signal.SIGTERM)
     daemons[1].wait(10)
+    lab.nodes[1].wesher("leave")
 
     assert peculiar + b"\n" == lab.nodes[1].hosts()
 
@@ -220,8 +221,8 @@ def test_a_replaced_hosts_file_is_not_changed(make_lab: Callable[[int], Lab]) ->
     until(lambda: len(peer_keys(first)) == 1, 10, "the tunnel does not depend on the file")
     assert before == first.hosts()
     daemon.signal(signal.SIGTERM)
-    assert daemon.wait(10) == 1  # our lines may be in the new file, and nothing removes them
-    assert "Stale file handle" in daemon.stderr_text() or "replaced" in daemon.stderr_text()
+    assert daemon.wait(10) == 0
+    assert before == first.hosts()
 
 
 def test_two_idle_nodes_have_a_handshake(make_lab: Callable[[int], Lab]) -> None:

@@ -113,6 +113,7 @@ def test_a_neighbour_cannot_read_the_metrics_at_the_overlay_address(make_lab: Ca
     until(lambda: status(node), 10, "the node is up")
     (address,) = overlay_addresses(node)
     neighbour.run("ip", "route", "add", address, "via", node.address)
+    node.run("ip", "link", "set", "dev", "eth0", "group", "7946")  # which the guard lets in
     assert neighbour.ping(address)
     page = f"http://{address}:17946/metrics"
     assert node.run("curl", "--silent", page).stdout

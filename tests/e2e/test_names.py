@@ -10,7 +10,7 @@ import pytest
 from tests.lab import Lab, until
 from tests.lab.faults import expect
 from tests.lab.layouts import LAUNCHED, Layout
-from tests.lab.mesh import await_mesh, peer_keys, pings_by_name, public_key, rename, states, status
+from tests.lab.mesh import await_mesh, managed_names, peer_keys, pings_by_name, public_key, rename, states, status
 from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
@@ -40,7 +40,7 @@ def test_the_later_of_two_nodes_with_one_name_reports_the_problem(
 
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(20) == 0
-    assert layout.leaves_no_trace(later, but_held={first.name})
+    assert layout.leaves_no_trace(later, but_held=managed_names(later).keys())
     assert states(first) == {name: "alive"}
     assert peer_keys(first) == {key}
     assert f"node '{name}' left" not in running.stderr_text()
