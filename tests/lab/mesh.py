@@ -209,15 +209,15 @@ def tunnelled_names(node: Node) -> set[str]:
     return {name for name, address in managed_names(node).items() if address in routed}
 
 
-def held_names(node: Node) -> set[str]:
+def held_names(node: Node, interface: str = INTERFACE) -> set[str]:
     """Return the names in the hosts file whose addresses lead nowhere."""
-    names = managed_names(node).items()
+    names = managed_names(node, interface).items()
     return {name for name, address in names if node.run("ip", "route", "get", address, check=False).returncode}
 
 
 def has_nothing_left(node: Node, interface: str = INTERFACE, *, but_held: Set[str] = frozenset()) -> bool:
     """Return whether the node has no overlay link, no route through one, and no hosts lines except for `but_held`."""
-    has_names = managed_names(node, interface).keys() == but_held and but_held <= held_names(node)
+    has_names = managed_names(node, interface).keys() == but_held and but_held <= held_names(node, interface)
     return interface not in node.links() and not overlay_routes(node, interface) and has_names
 
 
@@ -225,7 +225,7 @@ def has_only_a_bare_link(node: Node, interface: str = INTERFACE, *, but_held: Se
     """Return whether only the link of the administrator's wireguard-go is left, without key, addresses, routes, peers,
     and any names except for `but_held`."""
     left = (overlay_addresses, overlay_routes, peer_keys)
-    has_names = managed_names(node, interface).keys() == but_held and but_held <= held_names(node)
+    has_names = managed_names(node, interface).keys() == but_held and but_held <= held_names(node, interface)
     return public_key(node, interface) == "(none)" and not any(look(node, interface) for look in left) and has_names
 
 
