@@ -598,11 +598,11 @@ def test_one_container_can_run_the_launched_layout(machines: Callable[[int], lis
     start_single(second, "--join", first.node.address)
     await_mesh(first, second)
 
+    expected = {"wesher.agent": AGENT_UID} | dict.fromkeys(("-v", "wireguard-go", "keeper", "privhelper"), HELPER_UID)
     found = {}
     for line in first.podman("top", "wesher", "huser", "args").stdout.splitlines()[1:]:
         uid, _, argv = line.partition(" ")
-        found[next(word for word in ("wesher.agent", "-v", "wireguard-go", "privhelper") if word in argv)] = uid
-    expected = {"wesher.agent": AGENT_UID, "-v": HELPER_UID, "wireguard-go": HELPER_UID, "privhelper": HELPER_UID}
+        found[next(word for word in expected if word in argv)] = uid
     assert {name: str(uid) for name, uid in expected.items()} == found
     assert NET_ADMIN == int(first.proc_status("wesher")["CapEff"], 16)
     assert 0 == int(first.proc_status("wesher")["CapBnd"], 16)
