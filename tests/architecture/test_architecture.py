@@ -332,9 +332,9 @@ def test_each_imported_library_is_a_declared_dependency() -> None:
 
 
 def test_each_numbered_claim_of_the_documents_has_a_test() -> None:
-    """Findings, threats and differences from Go have numbers. Their tests have the same numbers in a marker."""
+    """Threats and differences from Go have numbers. Their tests have the same numbers in a marker."""
     pages = [*ROOT.glob("security/*.md"), ROOT / "docs" / "internals" / "compatibility.md"]
-    claimed = set(re.findall(r"\b[FTC]-\d+\b", read(pages)))
+    claimed = set(re.findall(r"\b[TC]-\d+\b", read(pages)))
     tests = read(ROOT.glob("tests/**/test_*.py"))
     guards = re.findall(r"^(?:@|pytestmark = .*)pytest\.mark\.guards\(([^)]+)\)", tests, re.MULTILINE)
     carried = set(re.findall(r'"(.+?)"', " ".join(guards)))

@@ -98,7 +98,6 @@ def test_a_template_differs_from_its_unit_only_in_names(name: str) -> None:
     assert directives(SHIPPED / name, "%i") == directives(SHIPPED / name.replace("@", ""), "%i")
 
 
-@pytest.mark.guards("F-58")
 def test_systemd_gives_no_files_of_the_agent_to_root() -> None:
     """With StateDirectory= and without User=, systemd would give all files in the directory to root. A program of the
     agent with the set-user-ID bit would keep this bit."""
@@ -108,7 +107,6 @@ def test_systemd_gives_no_files_of_the_agent_to_root() -> None:
         assert not lasting or [line for line in lines if line.startswith("User=")], name
 
 
-@pytest.mark.guards("F-61")
 def test_no_unit_owns_the_directory_of_wireguards_sockets() -> None:
     """systemd would give all sockets in it to the user of the unit, who could then read the keys of other tunnels. At
     the end of the unit, systemd would remove the directory."""
@@ -117,7 +115,6 @@ def test_no_unit_owns_the_directory_of_wireguards_sockets() -> None:
         assert not [line for line in lines if re.match(r"RuntimeDirectory=.*\bwireguard\b", line)], name
 
 
-@pytest.mark.guards("F-224")
 def test_each_command_that_escapes_its_sandbox_has_been_reviewed() -> None:
     """A confined process can replace any name in its directories with a link, even between two system calls of one
     command. So root must not give such a name to chmod, chown, cp or the like, nor let them find it with -R."""
@@ -131,14 +128,13 @@ def test_each_command_that_escapes_its_sandbox_has_been_reviewed() -> None:
         assert any(command.startswith(start) for command in commands), f"no unit runs {start} any more"
 
 
-@pytest.mark.guards("F-224")
 def test_tmpfiles_only_creates_directories_where_nobody_but_root_can_write() -> None:
     """Other types of entry, such as Z, would have root change what is inside them."""
     entries = re.findall(r"(?m)^([^#\s]+) (\S+)", (SHIPPED / "tmpfiles.conf").read_text())
     assert {(kind, str(Path(path).parent)) for kind, path in entries} == {("d", "/run")}
 
 
-@pytest.mark.guards("F-85")
+@pytest.mark.guards("T-70")
 def test_only_an_administrator_causes_the_signal_that_opens_addresses() -> None:
     """SIGTERM opens them. systemd would also send it for a restart, and if an agent never becomes ready."""
     for name in UNITS:
@@ -172,7 +168,6 @@ def test_a_filtered_system_call_looks_like_one_that_the_kernel_lacks(name: str) 
     assert "\nSystemCallErrorNumber=ENOSYS\n" in (SHIPPED / name).read_text()
 
 
-@pytest.mark.guards("F-208")
 @pytest.mark.parametrize("name", [name for name in UNITS if name.endswith(".service")])
 def test_a_sandbox_confines_devices_without_needing_disk_space(name: str) -> None:
     """systemd prepares a private /dev or /tmp in the host's /tmp, and fails the unit if it runs out of room there."""

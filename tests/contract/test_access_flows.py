@@ -11,7 +11,7 @@ from tests.contract.test_access_table import Bench, bench, carries
 
 __all__ = ["bench"]
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-130")]
+pytestmark = pytest.mark.root
 
 CLIENT_PORT = 45000
 

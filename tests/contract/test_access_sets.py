@@ -64,7 +64,6 @@ def test_withdrawing_an_address_that_has_no_rights_affects_no_packet(bench: Benc
 
 
 @pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
-@pytest.mark.guards("F-211")
 def test_no_packet_of_a_flood_slips_in_while_its_address_is_being_withdrawn(bench: Bench) -> None:
     """A lookup has to overlap the commit, so the two run on different CPUs."""
     sets, stranger = bench.start_with("web*,admin*,backup1", "web1"), bench.locate("other1")

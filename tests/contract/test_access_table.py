@@ -284,7 +284,6 @@ def carries(sender: socket.socket, receiver: socket.socket) -> bool:
     return False
 
 
-@pytest.mark.guards("F-130")
 @pytest.mark.parametrize("is_forgotten_in_advance", [False, True])
 def test_a_client_that_loses_its_rights_gains_nothing_if_its_connection_is_forgotten(
     bench: Bench, is_forgotten_in_advance: bool
@@ -304,7 +303,6 @@ def test_a_client_that_loses_its_rights_gains_nothing_if_its_connection_is_forgo
     assert not carries(client, server)
 
 
-@pytest.mark.guards("F-146")
 def test_a_flow_from_a_tunnel_has_no_replies_from_a_tunnel_even_if_its_ends_swap_addresses(bench: Bench) -> None:
     """Any node may send from its port 22 to the gossip port. After a swap, the reverse of that flow leads to sshd."""
     bench.start_with(RULES)
@@ -345,7 +343,6 @@ def test_outgoing_connections_survive_the_first_rule_and_a_restart(bench: Bench)
         assert carries(server, client)
 
 
-@pytest.mark.guards("F-131")
 def test_a_node_can_lower_the_path_mtu_only_to_itself_and_to_subnets(bench: Bench) -> None:
     is_ipv4 = bench.pinned.overlay_net.version == 4
     subnet, behind, elsewhere = (
@@ -373,7 +370,6 @@ def test_a_published_port_counts_by_its_number_on_the_host_and_forwarding_is_fil
     assert not bench.others.ping(inner.strip("[]"))
 
 
-@pytest.mark.guards("F-160")
 def test_only_guests_and_containers_reach_the_overlay_address_without_a_tunnel(bench: Bench) -> None:
     """The interfaces get their names after the rules are written, except for the one that looks like Docker's."""
     bench.attach_stranger("br-eth0")
@@ -393,7 +389,6 @@ def test_only_guests_and_containers_reach_the_overlay_address_without_a_tunnel(b
     assert bench.arrives_from_outside(bench.locate("db1"))
 
 
-@pytest.mark.guards("F-160")
 def test_every_address_that_the_node_can_move_to_is_closed_unless_it_is_used_otherwise(bench: Bench) -> None:
     bench.attach_stranger("eth1")
     bench.start_with(RULES)
@@ -406,7 +401,6 @@ def test_every_address_that_the_node_can_move_to_is_closed_unless_it_is_used_oth
     assert bench.arrives_from_outside(of_peer, listener=bench.others)
 
 
-@pytest.mark.guards("F-160")
 def test_a_port_that_is_published_on_the_overlay_address_is_closed_even_without_that_address(bench: Bench) -> None:
     net, own = bench.pinned.overlay_net, bench.locate("db1")
     family = "ip" if net.version == 4 else "ip6"
@@ -420,7 +414,6 @@ def test_a_port_that_is_published_on_the_overlay_address_is_closed_even_without_
     assert not bench.arrives_from_outside(own)
 
 
-@pytest.mark.guards("F-160")
 @pytest.mark.parametrize("interface", ["eth1", "docker0"])
 def test_nobody_outside_the_tunnels_can_use_the_address_of_a_peer(bench: Bench, interface: str) -> None:
     lan_address = str(ip_address(bench.attach_stranger(interface)) - 1)

@@ -19,7 +19,7 @@ from wesher.launcher.firewall.removal import remove_firewall
 
 __all__ = ["bench"]
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-240")]
+pytestmark = pytest.mark.root
 
 
 def arrives(bench: Bench, sender: Node, receiver: Node, address: str, source: str = "") -> bool:

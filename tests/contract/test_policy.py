@@ -210,7 +210,6 @@ def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway)
     assert len(outcomes) == 3
 
 
-@pytest.mark.guards("F-207")
 def test_two_groups_never_share_their_rights(gateway: Gateway) -> None:
     passing = gateway.list_passing(gateway.parse(["@admins:22", f"{TWIN_OF_ADMINS}:443"]))
     assert {(one.name, one.port) for one in passing} == {("anna", 22), ("bob", 22), ("ci1", 443)}

@@ -219,7 +219,6 @@ def test_the_link_has_only_the_address_that_was_set_last(link: Link, overlay: tu
         assert {f"{address}/{address.max_prefixlen}"} == addresses()
 
 
-@pytest.mark.guards("F-26")
 def test_a_new_address_leaves_the_routes_unchanged(link: Link, overlay: tuple[Network, list[Address]]) -> None:
     """The kernel removes all routes of a link with its last IPv4 address."""
     first, second, *peers = overlay[1]
@@ -408,7 +407,6 @@ def test_addresses_and_routes_that_others_add_to_the_link_are_kept(
     assert before == everything()
 
 
-@pytest.mark.guards("F-71")
 def test_a_link_of_the_administrator_is_emptied_at_the_start_and_at_the_end(
     netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
@@ -553,7 +551,6 @@ def test_configured_networks_are_separate_from_those_that_appeared_by_themselves
         assert found == set(expected.get(kind, "").split()), kind
 
 
-@pytest.mark.guards("F-29")
 def test_a_gateway_of_the_other_family_is_found(netlink: Netlink, index: int, machine: NamespaceMachine) -> None:
     """An IPv4 network can be behind an IPv6 router."""
     machine.ip(*LAN, "route add 10.7.0.0/16 via inet6 fd09::1 dev lan onlink")
@@ -579,7 +576,6 @@ def list_refused(link: Link, *endpoints: str) -> dict[Address, PeerVerdict]:
     return {endpoint: verdict for endpoint, verdict in verdicts.items() if verdict is not PeerVerdict.ACCEPTED}
 
 
-@pytest.mark.guards("F-27")
 @pytest.mark.parametrize(
     ("commands", "inside", "out"),
     [
@@ -600,7 +596,6 @@ def test_an_endpoint_that_belongs_to_this_host_is_refused(
     assert dict.fromkeys(map(ip_address, inside), PeerVerdict.ENDPOINT_LOCAL) == refused
 
 
-@pytest.mark.guards("F-28")
 @pytest.mark.parametrize(
     ("commands", "tunnelled", "past"),
     [
@@ -669,7 +664,6 @@ def test_resolvers_inside_the_overlay_net_are_found(netlink: Netlink, index: int
     assert {"fd00::53/128"} == get_blocked_networks(surroundings(netlink, index, NET6, "fd00::53", "10.0.0.53"))
 
 
-@pytest.mark.guards("F-173")
 def test_an_address_that_another_running_instance_has_blocked_is_not_free(
     netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
@@ -703,7 +697,7 @@ def test_only_single_addresses_count_on_the_links_of_other_instances(
     assert {"10.1.1.1/32", "10.1.1.2/32", "10.1.1.3/32"} <= get_blocked_networks(link.host.surroundings())
 
 
-@pytest.mark.guards("F-03", "T-11")
+@pytest.mark.guards("T-11")
 def test_an_existing_route_is_never_replaced(
     link: Link, netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
@@ -787,7 +781,6 @@ def test_no_dhcp_client_can_take_the_address_of_a_peer(
     assert (NAME, None) == (get_outgoing_link(peer), get_outgoing_link(gone))
 
 
-@pytest.mark.guards("F-68")
 def test_a_foreign_route_in_front_of_the_helpers_routes_is_moved_behind_them(
     netlink: Netlink, index: int, machine: NamespaceMachine
 ) -> None:
@@ -807,7 +800,6 @@ def test_a_foreign_route_in_front_of_the_helpers_routes_is_moved_behind_them(
     assert "wgother" == get_outgoing_link(overlay[1])
 
 
-@pytest.mark.guards("F-89")
 def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
     link: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
@@ -838,7 +830,6 @@ def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
     assert {"lan"} == set(map(get_outgoing_link, (peer, gone, other)))
 
 
-@pytest.mark.guards("F-89")
 def test_each_instance_has_its_own_routing_rule(
     link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink, index: int
 ) -> None:

@@ -226,7 +226,6 @@ def test_a_leave_outlasts_the_next_boot(
         await_mesh(machine, member, "the printed command rejoins")
 
 
-@pytest.mark.guards("F-170")
 def test_names_stay_and_are_blocked_through_a_stop_and_a_boot_with_the_service_disabled_until_it_leaves(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:

@@ -395,7 +395,6 @@ def wesher(machine: PodmanMachine, *words: str) -> subprocess.CompletedProcess[s
     return machine.inside("wesher-agent", "wesher", *words)
 
 
-@pytest.mark.guards("F-201")
 def test_the_documented_wireguard_go_does_not_keep_uid_0(machines: Callable[[int], list[PodmanMachine]]) -> None:
     (machine,) = machines(1)
     start_as_documented(machine)

@@ -112,7 +112,6 @@ def test_the_table_outlasts_reloads_and_restarts_and_follows_the_settings(machin
     assert can_send(machine)
 
 
-@pytest.mark.guards("F-177")
 def test_an_agent_that_has_ended_its_helper_stays_confined(machine: Machine) -> None:
     machine.run_ok("sh", "-ec", APPEND_TO_AGENT, stdin=make_attack(["udp 127.0.0.1 11211"], ends_helper=True))
     start_pair(machine)
@@ -187,7 +186,6 @@ def test_a_unit_that_keeps_missing_its_deadline_does_not_keep_the_node_out(machi
     assert expect_cause(Fault.EGRESS_UNIT_FAILED, unit="wesher-egress").is_in(check(machine))
 
 
-@pytest.mark.guards("F-184", "F-185")
 def test_an_agent_that_clings_to_its_helper_cannot_keep_new_settings_or_a_clean_agent_out(machine: Machine) -> None:
     machine.run_ok("sh", "-ec", APPEND_TO_AGENT, stdin=CLINGS)
     machine.run_ok("install", "-d", "-o", "wesher", "-m", "700", "/var/lib/wesher")
@@ -204,7 +202,6 @@ def test_an_agent_that_clings_to_its_helper_cannot_keep_new_settings_or_a_clean_
     assert "mtu 1300" in machine.run_ok("ip", "link", "show", "wgoverlay")
 
 
-@pytest.mark.guards("F-186")
 def test_an_agent_that_hides_its_program_and_never_stops_is_replaced_by_an_upgrade(machine: Machine) -> None:
     machine.run_ok("sh", "-ec", APPEND_TO_AGENT, stdin=HIDES)
     start_pair(machine)

@@ -73,7 +73,6 @@ def test_guests_have_access_after_each_boot(
             assert "wesher gateway" not in machine.run_ok("systemctl", "cat", SERVICE)
 
 
-@pytest.mark.guards("F-199")
 def test_a_wireguard_go_that_serves_guests_as_root_is_reported(machine: Machine) -> None:
     def is_served_by_root() -> bool:
         sockets = machine.run_ok("ss", "-lunpe", "sport = 51821")

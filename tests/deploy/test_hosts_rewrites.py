@@ -34,7 +34,6 @@ REWRITES = {
 }
 
 
-@pytest.mark.guards("F-181")
 def test_after_cloud_init_the_names_are_back_before_ordinary_services_start(cloud: Cloud) -> None:
     (member,) = cloud.lan.nodes
     start(member)

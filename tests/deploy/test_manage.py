@@ -167,7 +167,6 @@ def test_a_rebuilt_node_has_its_rules_and_its_address_before_its_first_tunnel(ma
     assert spare.run("test", "-e", "/etc/default/wesher").status == 1
 
 
-@pytest.mark.guards("F-206")
 def test_a_deleted_rule_fails_the_run_until_the_instances_port_is_closed(make_site: MakeSite) -> None:  # noqa: F811
     site = make_site(("db1", "web-1"), [])
     db1, instance = site.servers.values()

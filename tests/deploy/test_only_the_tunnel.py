@@ -22,7 +22,7 @@ from tests.lab import Lab, Node, until
 from tests.lab.eavesdroppers import Eavesdroppers
 from tests.lab.mesh import CLUSTER_KEY_TEXT, managed_names, start
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(1800), pytest.mark.guards("F-240", "F-241")]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 
 NET: Final = "10.70.0.0/16"
 OFFICE: Final = "192.168.7.0/24"

@@ -393,7 +393,6 @@ systemctl restart ssh
 """
 
 
-@pytest.mark.guards("F-230", "F-231")
 def test_revoke_passes_through_a_stolen_jump_host_only_after_a_yes_and_only_with_keys(make_site: MakeSite) -> None:
     """The user lets db1 prompt, would type any password, forwards the agent and accepts new host keys."""
     site = make_site(["db1", "web1"], [])

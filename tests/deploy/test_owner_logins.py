@@ -158,7 +158,6 @@ def test_a_user_who_may_not_use_sudo_is_not_told_that_the_password_was_wrong(ser
     assert ("root@db1" in last_line, "password" in last_line) == (True, False)
 
 
-@pytest.mark.guards("F-190")
 @pytest.mark.parametrize(
     "settings", ["User twofactor", "ProxyJump twofactor@localhost", "ProxyCommand env ssh -W %h:%p twofactor@localhost"]
 )

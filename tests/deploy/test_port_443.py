@@ -69,7 +69,6 @@ def listen_as_nobody(machine: Machine, address: str, port: int) -> None:
     until(lambda: f"{address}:{port} " in machine.run_ok("ss", "-ltn"), 10, "the user listens")
 
 
-@pytest.mark.guards("F-198")
 @pytest.mark.parametrize(
     ("event", "port"),
     [
@@ -94,7 +93,6 @@ def test_a_local_user_who_takes_the_cluster_port_does_not_get_port_443(machine: 
 
 
 @on_each_debian
-@pytest.mark.guards("F-198")
 def test_port_443_is_left_alone_while_wesher_is_stopped(machine: Machine) -> None:
     enable_redirect(machine)
     for event in ("systemctl stop wesher", "systemctl restart nftables"):

@@ -83,7 +83,6 @@ def find_privileged_listeners(machine: Machine) -> set[str]:
 
 
 @on_each_debian
-@pytest.mark.guards("F-199", "F-200")
 def test_no_listener_is_root_and_only_the_units_that_are_documented_as_root_can_become_it(machine: Machine) -> None:
     connect(machine)
     machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
@@ -116,7 +115,6 @@ def test_no_sandbox_opens_a_needless_device_and_no_daemon_sees_temporary_files(
 
 
 @on_each_debian
-@pytest.mark.guards("F-200")
 def test_the_watcher_does_its_work_without_root(machine: Machine) -> None:
     connect(machine)
     machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
@@ -131,7 +129,6 @@ def test_the_watcher_does_its_work_without_root(machine: Machine) -> None:
     until(lambda: machine.run_ok(*owner) == "wesher-priv\n", 10, "it has taken over from root again")
 
 
-@pytest.mark.guards("F-200")
 @pytest.mark.parametrize(("name", "target"), [("lock", "/etc/planted"), ("ip", "/etc/secret")])
 def test_root_follows_no_link_that_the_watcher_has_planted(machine: Machine, name: str, target: str) -> None:
     connect(machine)

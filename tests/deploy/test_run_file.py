@@ -159,12 +159,11 @@ def test_an_old_version_stays_until_nothing_runs_from_it(machine: Machine) -> No
 
 
 def test_a_wildcard_that_matches_the_old_installer_too_installs_neither(fresh: Machine) -> None:
-    """The old one used to report success, and pass the new one's name to wesher as a command."""
+    """The shell runs the old one, which must not pass the new one's name to wesher as a command."""
     assert_one_error(fresh.run("sh", "-c", "sh /srv/*/wesher-*.run"), "more than one installer")
     assert fresh.run("test", "-e", ROOT).status != 0
 
 
-@pytest.mark.guards("F-62")
 def test_no_local_user_can_block_an_installation_or_remove_it(machine: Machine) -> None:
     assert machine.run("sh", "-c", f"{AS_NOBODY} flock --nonblock /run/wesher-install.lock true").status != 0
     assert_one_error(machine.run("sh", "-c", f"{AS_NOBODY} wesher uninstall"), "needs root; use sudo")

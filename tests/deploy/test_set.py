@@ -253,7 +253,6 @@ def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an
     assert server.run_ok("wesher", "set", "allow=").endswith(DONE)
 
 
-@pytest.mark.guards("F-161")
 @pytest.mark.parametrize("way", UNEXPECTED_ENDS)
 def test_a_closed_port_stays_closed_through_a_crash_a_stop_and_a_flush(mesh: Mesh, way: str) -> None:
     """The flushes go on all the while, so a table without an owner vanishes as it does before Linux 6.9."""

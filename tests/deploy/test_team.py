@@ -271,7 +271,6 @@ def _assert_that_checkout_fails(team: Team, old: str, *removed: str) -> None:
         assert (tomllib.loads(old)[name]["public-key"] in peers, team.scan(name)) == (False, set())
 
 
-@pytest.mark.guards("F-235")
 def test_a_guest_on_a_branch_works_again_once_that_is_merged(team: Team) -> None:
     main = team.read()
     team.run(pages.PHONES.find("wesher-owner guest add bob-pad").strip().replace("~/", "/run/") + " --yes")
@@ -310,7 +309,6 @@ def test_a_guest_expires_by_itself_and_returns_when_it_is_given_more_time(team: 
     team.run("wesher-owner remove bob-loaner --yes")
 
 
-@pytest.mark.guards("F-233")
 def test_a_guest_and_a_port_are_closed_although_the_agents_hang(team: Team) -> None:
     """The agents of hub1 and web1 never answer about their status, even after a restart."""
     team.add("bob-tv")
@@ -335,7 +333,6 @@ def test_a_guest_and_a_port_are_closed_although_the_agents_hang(team: Team) -> N
     team.assert_settled()
 
 
-@pytest.mark.guards("F-236")
 def test_an_owner_who_logs_in_as_a_guest_is_not_locked_out(team: Team) -> None:
     laptop, before = team.site.laptop, team.read()
     team.check_out(before.replace('"hub1:5432"]', '"hub1:5432", "anna-pc:22"]'))

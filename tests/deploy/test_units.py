@@ -110,7 +110,6 @@ def test_a_check_of_an_instance_reads_the_files_of_the_instance(machine: Machine
     assert "given in /etc/credstore/wesher-lab.cluster-key" in output
 
 
-@pytest.mark.guards("F-61")
 def test_other_wireguard_go_tunnels_on_the_machine_keep_running(machine: Machine) -> None:
     """All wireguard-go processes have their sockets in one directory. They end if this directory gets another owner."""
     machine.run_ok("rm", "-rf", "/run/wireguard")

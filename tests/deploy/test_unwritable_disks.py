@@ -76,7 +76,6 @@ def host(factory: MachineFactory, machine: Machine) -> Iterator[Host]:
         yield Host(factory, machine, stack)
 
 
-@pytest.mark.guards("F-208")
 @pytest.mark.parametrize(
     ("factory", "resource"), [*((suite, "blocks") for suite in SUITES), ("bookworm", "inodes")], indirect=["factory"]
 )
@@ -108,7 +107,6 @@ def test_a_gateway_starts_with_one_inode_left(host: Host) -> None:
 
 
 @on_each_debian
-@pytest.mark.guards("F-208")
 def test_a_boot_on_a_read_only_disk_finishes_fails_closed_and_names_the_cause(host: Host) -> None:
     """This host is so slow that the agent's start takes longer than the pause between the helper's attempts."""
     host.use_every_feature()
@@ -127,7 +125,6 @@ def test_a_boot_on_a_read_only_disk_finishes_fails_closed_and_names_the_cause(ho
     until(lambda: host.machine.run("wesher", "status").status == 0, 30, "the node has started by itself")
 
 
-@pytest.mark.guards("F-209")
 @pytest.mark.cures("DISK_READ_ONLY")
 def test_a_helper_that_cannot_write_its_records_still_holds_their_names_and_addresses(host: Host) -> None:
     """Without an owner, a node starts as long as its hosts file is writable."""

@@ -163,7 +163,6 @@ def test_replies_come_from_the_address_that_the_peer_has_used(make_nodes: MakeNo
     connect(server, {client: "192.168.77.100"})
 
 
-@pytest.mark.guards("F-212")
 @with_either_build
 def test_a_local_user_cannot_stop_reception_with_oversized_batches(make_nodes: MakeNodes) -> None:
     server, client = make_nodes(2)
@@ -173,7 +172,6 @@ def test_a_local_user_cannot_stop_reception_with_oversized_batches(make_nodes: M
     until(partial(client.ping, "10.9.0.1"), 10, "the server still receives")
 
 
-@pytest.mark.guards("F-226")
 @with_either_build
 def test_a_packet_that_follows_an_empty_datagram_arrives(make_nodes: MakeNodes) -> None:
     """wireguard-go reads datagrams in pairs. They wait in groups of three here, so wherever it starts, every second
@@ -239,7 +237,6 @@ def test_a_batch_arrives_if_the_kernel_cannot_report_udp_gro(make_nodes: MakeNod
     assert_batch_arrives(client, server, "10.9.0.1")
 
 
-@pytest.mark.guards("F-213")
 def test_segments_with_a_wrong_checksum_reach_the_kernel_as_they_are(make_nodes: MakeNodes) -> None:
     """With a stray virtio header, the kernel would refuse them, or even take their checksums on trust."""
     server, client = make_nodes(2)

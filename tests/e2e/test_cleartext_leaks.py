@@ -337,7 +337,7 @@ FAREWELLS: dict[str, Sequence[bytes]] = {
 """The last requests of an attacker who controls the agent."""
 
 
-@pytest.mark.guards("F-85")
+@pytest.mark.guards("T-70")
 @pytest.mark.parametrize("what", FAREWELLS)
 def test_no_request_of_an_agent_opens_an_address(make_pair: Callable[..., Pair], what: str) -> None:
     """The helper ends. The next one takes the closed addresses over, and only the administrator's stop opens them."""
@@ -362,7 +362,6 @@ def test_no_request_of_an_agent_opens_an_address(make_pair: Callable[..., Pair],
     assert pair.leads_nowhere()
 
 
-@pytest.mark.guards("F-86")
 def test_neither_a_restart_nor_a_stop_opens_an_address(make_pair: Callable[..., Pair], layout: Layout) -> None:
     """The units send SIGUSR2 for a restart, and SIGTERM for a stop. The node leaves the mesh in both cases."""
     runs: list[Running] = []

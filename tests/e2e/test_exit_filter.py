@@ -79,7 +79,6 @@ def scene(make_lab: Callable[[int], Lab]) -> Scene:
     return scene
 
 
-@pytest.mark.guards("F-229")
 def test_each_guest_reaches_only_the_public_ports_and_those_that_a_rule_opens_to_it(scene: Scene) -> None:
     assert scene.scan(scene.bob) == WHOLE_WEBSITE | set(product([DATABASE], PORTS))
 

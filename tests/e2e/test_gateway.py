@@ -176,7 +176,6 @@ def test_a_guest_reaches_what_its_reach_has_and_nothing_else(machines: Machines)
     assert [name for name, address in forbidden.items() if phone.ping(address)] == []
 
 
-@pytest.mark.guards("F-102")
 def test_a_guest_reaches_members_and_no_other_machines_in_the_overlay_net(machines: Machines) -> None:
     """The gateway has a network of its own with such addresses, and a service of Kubernetes. The guest reaches the only
     one that its reach names."""
@@ -210,7 +209,7 @@ def open_port(machine: Node, address: str, kind: int = socket.SOCK_DGRAM, port: 
     return found
 
 
-@pytest.mark.guards("F-98")
+@pytest.mark.guards("T-76")
 @pytest.mark.parametrize("attacker", ["guest", "member"])
 def test_nobody_behind_the_gateway_takes_packets_for_its_own_ports(machines: Machines, attacker: str) -> None:
     """The attacker sends from the port of a service on the gateway. If the gateway kept this port, the answers to the
@@ -233,7 +232,6 @@ def test_nobody_behind_the_gateway_takes_packets_for_its_own_ports(machines: Mac
         assert service.recv(100) == b"for the service"
 
 
-@pytest.mark.guards("F-108")
 def test_a_guest_cannot_reach_wireguard_through_its_own_tunnel(machines: Machines) -> None:
     """Otherwise WireGuard would believe that the guest is at the end of this tunnel, and send in a loop. The guest
     reaches the next port."""
@@ -295,7 +293,6 @@ def test_no_machine_around_can_use_the_gateway_as_its_router(machines: Machines)
     assert connects(machines.desk, "172.20.7.1")  # the published port of the container
 
 
-@pytest.mark.guards("F-101")
 def test_a_packet_without_a_connection_does_not_pass_the_gateway(machines: Machines) -> None:
     """The kernel gives no direction to an answer that nobody has asked for. The first packet that the camera gets is
     that of the gateway, which comes later."""
@@ -397,7 +394,6 @@ def test_a_container_engine_that_started_later_keeps_forwarding(router: Router) 
     assert not desk.ping("172.20.8.50")
 
 
-@pytest.mark.guards("F-105")
 def test_members_reach_nothing_more_if_forwarding_stays_on(router: Router) -> None:
     """The last network is removed, but a container engine needs forwarding."""
     gateway, _, _, member = router
@@ -409,7 +405,7 @@ def test_members_reach_nothing_more_if_forwarding_stays_on(router: Router) -> No
     assert not any(map(member.ping, ("172.20.7.50", "172.20.8.50")))
 
 
-@pytest.mark.guards("F-99")
+@pytest.mark.guards("T-68")
 def test_a_guest_reaches_nothing_when_the_rules_are_removed(make_lab: Callable[[int], Lab]) -> None:
     """Its link can still be there. The host forwards packets for others, before and after."""
     gateway, phone = make_lab(2).nodes
@@ -598,7 +594,6 @@ def test_an_ipv6_host_keeps_the_address_that_its_router_announces(router: Router
     assert gateway.run("cat", "/proc/sys/net/ipv6/conf/all/forwarding").stdout == "0\n"
 
 
-@pytest.mark.guards("F-109")
 def test_a_member_does_not_reach_another_one_through_the_gateway(lab: Lab) -> None:
     """The other member has an address in the network behind the gateway. It may have no tunnel to the
     first one, but to the gateway."""
@@ -612,7 +607,6 @@ def test_a_member_does_not_reach_another_one_through_the_gateway(lab: Lab) -> No
         assert not member.ping(address)
 
 
-@pytest.mark.guards("F-104")
 def test_a_member_does_not_reach_the_first_address_of_another_ipv6_network(router: Router) -> None:
     """For the kernel, this is an anycast address. Machines on the link can still have it."""
     gateway, _, camera, member = router
@@ -703,7 +697,6 @@ def test_the_check_of_a_gateway_names_what_is_missing(lab: Lab) -> None:
     assert "table ip filter drops forwarded packets" in check()
 
 
-@pytest.mark.guards("F-106")
 def test_the_documented_settings_connect_two_offices(lab: Lab) -> None:
     """The desk in one office reaches the camera in the other one. Both use the gateway of their office as router. Root
     on the other gateway cannot reach the desk."""

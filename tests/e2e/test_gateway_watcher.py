@@ -110,7 +110,6 @@ def test_a_listing_that_never_ends_stops_neither_a_single_run_nor_the_watcher(ga
     assert read_verdict(gateway) is Fault.ACCEPTED
 
 
-@pytest.mark.guards("F-220")
 def test_the_watcher_cannot_have_roots_nft_read_a_file_for_it(gateway: Node) -> None:
     """The watcher can write the list of closed interfaces, and read the ruleset."""
     gateway.wesher("gateway", "--routes", OFFICE)

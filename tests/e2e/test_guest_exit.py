@@ -118,8 +118,6 @@ def check_forged_packets(server: Node, laptop: Node) -> None:
 
 
 @pytest.mark.guards("T-91")
-@pytest.mark.guards("F-141")
-@pytest.mark.guards("F-142")
 def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene: Scene) -> None:
     server, laptop, send = scene
     assert send() == {WEBSITE, NAS}
@@ -150,7 +148,6 @@ def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene:
     assert send() > {*ELSEWHERE, server.address, SECOND_ADDRESS}, "it takes the loss of both to let the guest in"
 
 
-@pytest.mark.guards("F-147")
 def test_a_guest_cannot_steer_a_packet_to_a_private_address_with_a_source_route(scene: Scene) -> None:
     """The rules see the first hop, a public address, and any router on the way may honour the rest of the route."""
     server, laptop, _ = scene
@@ -166,7 +163,6 @@ def test_a_guest_cannot_steer_a_packet_to_a_private_address_with_a_source_route(
     assert "counter packets 1 " in server.run("nft", "list", "table", "ip", "spy").stdout
 
 
-@pytest.mark.guards("F-145")
 def test_the_last_guest_takes_the_routing_rule_along(scene: Scene) -> None:
     """Until then, the rule is there once, and a guest without --exit gains nothing from another's. Of the server's
     addresses in the overlay net, it reaches the one in the mesh, and those that its reach names."""

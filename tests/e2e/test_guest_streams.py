@@ -42,7 +42,6 @@ def open_stream(stack: ExitStack, guest: Node, server: Node, address: str, port:
     return is_flowing
 
 
-@pytest.mark.guards("F-130")
 def test_a_stream_to_a_guest_ends_with_its_rule(make_lab: Callable[[int], Lab]) -> None:
     """The rules don't apply to pings, names or the exit."""
     hub, laptop, camera, website = make_lab(4).nodes

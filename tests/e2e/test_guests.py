@@ -202,7 +202,6 @@ def test_a_member_that_phones_cannot_reach_asks_for_an_endpoint(make_lab: Callab
     )
 
 
-@pytest.mark.guards("F-199")
 @pytest.mark.parametrize(("port", "capabilities"), [(51821, 0), (443, 1 << 10)], ids=["none", "CAP_NET_BIND_SERVICE"])
 def test_the_guests_port_is_served_by_the_kernel_or_from_a_sandbox(
     make_lab: Callable[[int], Lab], port: int, capabilities: int

@@ -54,7 +54,7 @@ def cloud() -> Iterator[Cloud]:
             yield Cloud(db, web, dns, *daemons, managed_names(web)[db.name])
 
 
-@pytest.mark.guards("F-170", "C-110")
+@pytest.mark.guards("C-110")
 def test_a_stopped_nodes_name_leads_nowhere_until_root_releases_it(cloud: Cloud) -> None:
     db, web = cloud.db, cloud.web
     assert web.wesher("release-name", db.name, check=False).returncode == 1
@@ -75,7 +75,6 @@ def test_a_stopped_nodes_name_leads_nowhere_until_root_releases_it(cloud: Cloud)
     await_mesh([db, web])
 
 
-@pytest.mark.guards("F-181")
 @pytest.mark.cures("NAMES_KEEP_VANISHING")
 def test_names_return_without_the_agent_and_their_repeated_removal_is_reported() -> None:
     with Lab(2) as lab:

@@ -190,7 +190,7 @@ def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[
     until(lambda: not states(second), 2, "the other node has forgotten it")
 
 
-@pytest.mark.guards("F-85")
+@pytest.mark.guards("T-70")
 def test_leave_as_root_needs_no_agent(make_lab: Callable[[int], Lab]) -> None:
     """The helper keeps the tunnels when its agent has ended. The command also works if an attacker controls the
     agent."""

@@ -167,7 +167,6 @@ def test_a_node_with_another_cluster_key_cannot_join(lab: Lab) -> None:
     assert {second.name} == set(managed_names(first))
 
 
-@pytest.mark.guards("F-06")
 def test_a_lock_on_the_hosts_file_does_not_prevent_the_removal_of_our_lines(make_lab: Callable[[int], Lab]) -> None:
     """Any local user can lock the file. A name whose address is no longer blocked would send packets unencrypted."""
     lab = make_lab(2)

@@ -105,7 +105,6 @@ def test_a_taken_port_does_not_stop_the_node(node: Node, layout: Layout) -> None
 
 
 @pytest.mark.root
-@pytest.mark.guards("F-103")
 def test_a_neighbour_cannot_read_the_metrics_at_the_overlay_address(make_lab: Callable[[int], Lab]) -> None:
     """It sends the packets for this address to the node, without a tunnel. The node itself gets an answer there."""
     node, neighbour = make_lab(2).nodes

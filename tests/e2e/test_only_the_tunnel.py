@@ -37,7 +37,6 @@ from wesher.common.wording.faults import Fault
 pytestmark = [
     pytest.mark.root,
     pytest.mark.hosts("plain", because="it makes its own networks"),
-    pytest.mark.guards("F-240", "F-241"),
 ]
 
 NET, OFFICE, DESK = "10.70.0.0/16", "192.168.7.0/24", "192.168.7.20"

@@ -13,7 +13,6 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the test mak
 
 
 @pytest.mark.cures("RULE_IN_FRONT")
-@pytest.mark.guards("F-89")
 def test_the_tunnels_go_on_next_to_another_vpn_and_the_check_names_a_rule_in_front(lab: Lab) -> None:
     """If another VPN puts its rule in front, that of wesher moves. Only a number below 10 stays in front. The test
     tries the remedy for that."""

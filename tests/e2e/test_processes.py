@@ -142,7 +142,6 @@ def pair(pairs: dict[str, Pair]) -> Pair:
     return pairs["launched"]
 
 
-@pytest.mark.guards("F-66")
 @pytest.mark.smoke
 def test_each_process_has_its_own_uid_and_only_its_capabilities(either: Pair) -> None:
     """The agent has none, and helper and keeper have CAP_NET_ADMIN. None can get more, or is in a group of root."""
@@ -177,7 +176,6 @@ def test_no_process_has_a_descriptor_that_is_not_listed(either: Pair, layout: La
         until(lambda n=name, e=expected: e == descriptors(found[n]), 5, f"{name}'s descriptors when nothing is asked")
 
 
-@pytest.mark.guards("F-05")
 @pytest.mark.parametrize("closed", ["0", "1", "2", "0 1 2"])
 def test_a_closed_standard_descriptor_does_not_make_the_hosts_file_an_output(
     make_lab: Callable[[int], Lab], closed: str
@@ -360,7 +358,7 @@ def test_only_root_and_the_agents_group_can_use_the_control_socket(pair: Pair) -
     assert may_write(f"--groups={AGENT_UID}")
 
 
-@pytest.mark.guards("F-04", "T-33", "C-58")
+@pytest.mark.guards("T-33", "C-58")
 def test_agent_and_wireguard_do_not_have_the_operators_terminal_open(make_lab: Callable[[int], Lab]) -> None:
     """A process with an open terminal can switch off its echo, and read what the operator types. The new cluster key is
     still shown there."""
@@ -382,7 +380,6 @@ def test_agent_and_wireguard_do_not_have_the_operators_terminal_open(make_lab: C
     assert terminal.wait(10) == 0
 
 
-@pytest.mark.guards("F-13")
 def test_escape_sequences_of_a_hostile_agent_do_not_reach_the_output(make_lab: Callable[[int], Lab]) -> None:
     """The log process writes them as visible text."""
     node = make_lab(1).nodes[0]
@@ -413,7 +410,7 @@ def test_only_the_log_process_writes_into_the_operators_pipe(make_lab: Callable[
     until(lambda: "^[[2J" in piped.stdout_text(), 5, "it is spelled out")
 
 
-@pytest.mark.guards("F-12", "T-34")
+@pytest.mark.guards("T-34")
 def test_a_log_process_that_hangs_costs_only_log_lines(make_lab: Callable[[int], Lab]) -> None:
     """This happens if the operator presses Ctrl-S. Agent and helper continue to work, and can be stopped."""
     lab = make_lab(2)
@@ -436,7 +433,7 @@ def test_a_log_process_that_hangs_costs_only_log_lines(make_lab: Callable[[int],
     assert daemon.wait(10) == 0
 
 
-@pytest.mark.guards("F-33", "T-24")
+@pytest.mark.guards("T-24")
 def test_the_kernel_kills_an_agent_that_does_not_end_with_its_helper(make_lab: Callable[[int], Lab]) -> None:
     """The agent hangs, and the helper's uid may not kill it. The kernel kills the agent when the helper's end of a pipe
     closes."""
@@ -456,7 +453,6 @@ def test_the_kernel_kills_an_agent_that_does_not_end_with_its_helper(make_lab: C
     assert again.alive()
 
 
-@pytest.mark.guards("F-44")
 def test_an_agent_that_hangs_ends_and_is_logged_if_all_processes_get_sigterm(make_lab: Callable[[int], Lab]) -> None:
     """systemd sends the signal to all processes with KillMode=control-group. The log process must not end before the
     last line."""
@@ -488,7 +484,7 @@ def test_the_main_process_ends_last(make_lab: Callable[[int], Lab]) -> None:
     assert [others[pid] for pid in others if not is_gone(pid)] == []
 
 
-@pytest.mark.guards("F-37", "F-49", "T-33")
+@pytest.mark.guards("T-33")
 def test_the_agent_of_the_split_layout_does_not_have_the_terminal_open(make_lab: Callable[[int], Lab]) -> None:
     """Otherwise it could ask the operator for a password, and read it."""
     node = make_lab(1).nodes[0]

@@ -86,7 +86,7 @@ def test_five_nodes_become_a_mesh(layout: Layout, make_lab: Callable[[int], Lab]
     join_up(layout.start, make_lab(5).nodes)
 
 
-@pytest.mark.guards("F-25", "C-71", "C-77")
+@pytest.mark.guards("C-71", "C-77")
 @on_each_host
 def test_a_restarted_node_returns_to_the_mesh_with_a_new_key(layout: Layout, lab: Lab) -> None:
     """It finds the mesh by its state file alone. The other nodes use its new key as soon as it is up."""

@@ -454,7 +454,6 @@ def test_a_node_can_change_to_the_other_layout_and_back(make_lab: Callable[[int]
         await_mesh(nodes)
 
 
-@pytest.mark.guards("F-16")
 def test_the_helper_does_not_replace_a_file_by_its_socket(make_lab: Callable[[int], Lab]) -> None:
     """It replaces only sockets. So a typing error in --listen destroys no file."""
     (node,) = make_lab(1).nodes

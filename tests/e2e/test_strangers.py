@@ -127,7 +127,6 @@ def test_a_go_node_keeps_its_overlay_address_and_the_wesher_node_moves(make_lab:
     assert (status(first)["refused"], status(second)["refused"]) == ([], [])
 
 
-@pytest.mark.guards("F-73")
 def test_a_member_with_an_invalid_name_does_not_spoil_the_token_of_an_invitation(
     make_lab: Callable[[int], Lab],
 ) -> None:

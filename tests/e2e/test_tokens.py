@@ -271,7 +271,6 @@ def test_a_node_whose_address_is_taken_moves_even_after_the_key_is_forgotten(mak
     until(lambda: not any(map(check, nodes)), 20, "nobody complains")
 
 
-@pytest.mark.guards("F-171")
 def test_a_token_cannot_sign_the_address_of_another_prefix(make_lab: Callable[[int], Lab]) -> None:
     db1, web, ci = nodes = make_lab(3).nodes
     mesh = Mesh.found(db1)

@@ -270,7 +270,6 @@ for packet in sys.stdin:
 """
 
 
-@pytest.mark.guards("F-80")
 def test_a_stranger_who_replays_packets_of_a_dead_member_is_no_remedy(make_lab: Callable[[int], Lab]) -> None:
     """The stranger has no key. Its address must not appear, because the user would let the member announce it."""
     first, second, stranger = make_lab(3).nodes

@@ -141,7 +141,6 @@ def test_hundreds_of_streams_with_half_a_header_need_almost_no_memory():
     assert still_answers(node)
 
 
-@pytest.mark.guards("F-20")
 def test_streams_that_the_node_has_dialled_cannot_fill_its_memory():
     """The contacts answer with the longest stream, and never finish it. So the fullest stream fails with a reason."""
     node = make_node_with()
@@ -182,7 +181,6 @@ def test_a_push_pull_that_announces_two_billion_entries_needs_almost_no_memory()
     assert node.counters == {"too_many": 1}
 
 
-@pytest.mark.guards("F-19")
 @pytest.mark.parametrize("over", ["packet", "stream"])
 def test_one_packet_or_stream_causes_only_one_reply_to_a_member(over):
     """Compressed, hundreds of announcements need little space.

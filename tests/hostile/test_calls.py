@@ -66,7 +66,7 @@ def find_other_results(expected: str, profile: str, calls: Sequence[Call]) -> di
     return {call[-1] if call[0] == "int80" else call[0]: outcome for call, outcome in found if outcome != expected}
 
 
-@pytest.mark.guards("F-22", "T-26")
+@pytest.mark.guards("T-26")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_a_system_call_without_a_rule_is_never_executed(profile: str) -> None:
@@ -247,7 +247,6 @@ def test_the_bundled_wireguard_go_gains_only_the_options_for_udp_batches() -> No
     assert gained == [("getsockopt", 17, 103), ("getsockopt", 17, 104), ("setsockopt", 17, 104)]
 
 
-@pytest.mark.guards("F-66")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_a_rule_allows_only_its_own_arguments(profile: str) -> None:

@@ -55,7 +55,6 @@ def check(node: Node) -> str:
     return node.wesher("status", "--check", check=False).stdout
 
 
-@pytest.mark.guards("F-177")
 @in_each_layout
 def test_the_agent_reaches_its_health_check_and_the_dns_but_no_service_that_trusts_the_host(
     lab: Lab, begin: Begin
@@ -178,7 +177,6 @@ def test_a_local_service_that_answers_wireguard_stays_closed(lab: Lab) -> None:
     assert not can_send_locally(node, AGENT_UID)
 
 
-@pytest.mark.guards("F-183")
 def test_by_hand_an_agent_that_closes_its_output_still_dies_with_the_helper(lab: Lab) -> None:
     node = lab.nodes[0]
     patch_package(node, "wesher.agent", process=HIDES)

@@ -73,7 +73,6 @@ ANSWER: Final = {
 }
 
 
-@pytest.mark.guards("F-79")
 def test_a_token_never_has_a_net_that_the_administrator_has_not_set() -> None:
     """The attacker also starts a process that looks like the helper. It has no privilege, so it does not count."""
     with Lab(1) as lab:
@@ -92,7 +91,6 @@ def test_a_token_never_has_a_net_that_the_administrator_has_not_set() -> None:
         assert f"the daemon's --overlay-net differs from the value that this command found ({NET}" in done.stderr
 
 
-@pytest.mark.guards("F-178")
 def test_an_agent_that_has_ended_its_helper_gets_no_token_without_the_owner() -> None:
     """It reports the defaults, which are also what root's empty environment has."""
     with Lab(1) as lab:
@@ -107,7 +105,6 @@ def test_an_agent_that_has_ended_its_helper_gets_no_token_without_the_owner() ->
         assert (done.returncode, done.stdout, "differs" in done.stderr) == (1, "", True), done
 
 
-@pytest.mark.guards("F-107", "F-110")
 @pytest.mark.parametrize("disguise", [SETUID_DISGUISE, NAME_DISGUISE], ids=["setuid", "name"])
 def test_a_user_cannot_pose_as_the_helper(disguise: str) -> None:
     """The impostor's pid is lower than the helper's, so a search of /proc would find it first."""

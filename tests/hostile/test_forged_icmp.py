@@ -11,7 +11,7 @@ from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.invented_members import member
 from tests.lab import until
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-172")]
+pytestmark = pytest.mark.root
 
 NET = "fd12:3456::/64"
 

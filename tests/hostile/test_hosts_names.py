@@ -88,7 +88,7 @@ def test_an_invalid_host_name_gets_no_hosts_line(machine: HelperMachine, row: Ro
     check_verdict(machine, row)
 
 
-@pytest.mark.guards("F-88")
+@pytest.mark.guards("T-72")
 @rows(
     *(make_row(name, H.ACCEPTED) for name in map(add_number, VALID_NAMES)),
     *(make_row(name, H.OTHER_DOMAIN) for name in map(add_number, OTHER_DOMAINS)),
@@ -142,7 +142,6 @@ def test_no_name_is_written_with_the_option_no_etc_hosts(machine: HelperMachine)
     machine.stop()
 
 
-@pytest.mark.guards("F-30")
 def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) -> None:
     """If the name has a hosts line already, the next write removes the line."""
     machine.ensure_helper()
@@ -174,7 +173,6 @@ def test_without_an_owner_a_name_is_held_until_its_node_is_forgotten(machine: He
         assert ALPHA.name.encode() not in machine.node.hosts()
 
 
-@pytest.mark.guards("F-48")
 def test_a_stale_name_stops_resolving_even_if_the_file_is_locked(machine: HelperMachine) -> None:
     """Any local user can lock the file. Until the helper can remove a line, it turns it into a comment."""
     machine.ensure_helper()

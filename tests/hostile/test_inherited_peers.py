@@ -24,7 +24,7 @@ from tests.lab.owner import Owner
 from tests.lab.requirements import needs_lasting_tables
 from tests.lab.split_layout import start_wireguard
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-100", "F-165")]
+pytestmark = pytest.mark.root
 
 NEW_OWNER = Owner(b"n" * 32, OWNER.net)
 PRIVATE_KEY = b"p" * 32

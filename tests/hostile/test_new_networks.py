@@ -113,7 +113,6 @@ def test_a_new_network_ends_the_tunnels_that_it_covers(machine: HelperMachine, c
     machine.read_log()
 
 
-@pytest.mark.guards("F-30")
 def test_a_hosts_line_is_removed_when_the_operator_uses_its_name(machine: HelperMachine) -> None:
     """The next check removes the line without a request. The tunnel stays."""
     machine.stop()

@@ -16,7 +16,7 @@ from tests.hostile.operator_settings import GATEWAY, GATEWAY6, OVERLAY, OVERLAY6
 from tests.lab import until
 from wesher.agent.helper.client import encode_request
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-164")]
+pytestmark = pytest.mark.root
 
 
 @pytest.fixture(scope="module", params=[OVERLAY, OVERLAY6], ids=["IPv4", "IPv6"])

@@ -54,7 +54,7 @@ def test_only_one_of_two_rivals_has_a_tunnel(machine: HelperMachine, rivals: tup
             assert {name for name, ip in state.lines.items() if ip == str(winner.overlay_addr)} <= {winner.name}
 
 
-@pytest.mark.guards("F-90")
+@pytest.mark.guards("T-71")
 @pytest.mark.parametrize(
     "relay",
     [replace(GAMMA, endpoint=LEARNED), behind(ALPHA, GAMMA)],
@@ -71,7 +71,7 @@ def test_a_relayed_peer_goes_when_its_relay_stops_being_public(machine: HelperMa
         assert Event.CHANGED in agent.events
 
 
-@pytest.mark.guards("F-90")
+@pytest.mark.guards("T-71")
 def test_packets_for_a_dropped_relay_go_nowhere(machine: HelperMachine) -> None:
     """Nor can two peers become each other's relay, one request at a time."""
     machine.ensure_helper()

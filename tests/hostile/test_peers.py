@@ -231,7 +231,7 @@ RELAY = member_at("10.77.3.3")
 RELAYED = replace(GAMMA, endpoint=RELAY.overlay_addr, relay_port=7946)
 
 
-@pytest.mark.guards("F-90")
+@pytest.mark.guards("T-71")
 @rows(
     Row("a relay", RELAYED, P.ACCEPTED, others=(RELAY,)),
     Row("an endpoint that WireGuard learns", replace(GAMMA, endpoint=LEARNED), P.ACCEPTED),

@@ -148,7 +148,6 @@ def assert_are_readers(clients: Sequence[Client]) -> None:
         assert client.files <= {"/dev/null", "socket", "pipe", "anon_inode"}
 
 
-@pytest.mark.guards("F-150")
 @pytest.mark.parametrize("words", DISPLAYS, ids=" ".join)
 def test_a_command_has_dropped_root_before_it_asks(agent: Agent, terminal: tuple[int, int], words: list[str]) -> None:
     """The list of commands comes from the program, so it includes new ones. Ctrl-C stops those that run forever."""
@@ -166,7 +165,6 @@ def test_a_command_has_dropped_root_before_it_asks(agent: Agent, terminal: tuple
     assert_are_readers(agent.clients)
 
 
-@pytest.mark.guards("F-150")
 def test_shell_completion_drops_root_too(agent: Agent) -> None:
     variables = {"_WESHER_COMPLETE": "bash_complete", "COMP_WORDS": "wesher why no", "COMP_CWORD": "2"}
     assert agent.run(find_python(), *WESHER, **variables).stdout == "plain,node-b\n"
@@ -306,7 +304,6 @@ main.main()
 """
 
 
-@pytest.mark.guards("F-150")
 def test_a_hijacked_reader_cannot_type_into_roots_terminal(agent: Agent, terminal: tuple[int, int]) -> None:
     """Nor can it make the terminal do so, with an escape sequence that asks for an answer."""
     with start_on_terminal(agent, terminal[1], find_python(), "-I", "-c", HIJACKED_READER, "members") as command:

@@ -137,7 +137,7 @@ def test_a_node_can_join_through_many_contacts_at_once(cluster: LocalCluster) ->
     cluster.until_all_know(*gos, ours)
 
 
-@pytest.mark.guards("F-02", "T-37", "C-02")
+@pytest.mark.guards("T-37", "C-02")
 def test_an_incarnation_far_in_the_future_is_ignored(cluster: LocalCluster) -> None:
     """An attacker's false suspicion drives a Go node up to it, and the node cannot go back. wesher keeps the old entry,
     and the node stays a member."""

@@ -332,7 +332,6 @@ def test_a_lying_relay_costs_only_a_brief_attempt_now_and_then(
     assert max(traffic.list_pauses()) < 1
 
 
-@pytest.mark.guards("F-125")
 @pytest.mark.parametrize("loses_relay", [False, True])
 def test_a_peer_cannot_vouch_for_a_strangers_endpoint_through_the_relay(cluster: Cluster, loses_relay: bool) -> None:
     pair = start(cluster, prepare=lambda pair: setattr(pair.other, "split", True))
@@ -351,7 +350,6 @@ def test_a_peer_cannot_vouch_for_a_strangers_endpoint_through_the_relay(cluster:
     assert "9.9.9.9" not in pair.one.describe_path(pair.other)
 
 
-@pytest.mark.guards("F-127")
 def test_a_third_node_can_neither_pause_a_tunnel_nor_move_it(cluster: Cluster) -> None:
     """Nor can a user on the relay's host, or a stranger who forges its overlay address outside the tunnels."""
     pair = start(cluster, "home", "home", "home", prepare=lambda pair: setattr(pair.other, "split", True))

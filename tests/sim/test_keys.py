@@ -47,7 +47,6 @@ def fill_keyring(cluster: Cluster, sender: Endpoint, machine: SimulatedMachine, 
     cluster.underlay.send_datagram(sender, machine.at, packet)
 
 
-@pytest.mark.guards("F-53")
 def test_two_halves_merge_after_two_key_rotations_each() -> None:
     """Five keys are active in one grace period. A ring must have room for all, or a member does not understand the
     others."""
@@ -68,7 +67,6 @@ def test_two_halves_merge_after_two_key_rotations_each() -> None:
         cluster.end()
 
 
-@pytest.mark.guards("F-52")
 def test_a_node_cut_off_during_a_key_rotation_keeps_the_old_key_for_its_grace_period() -> None:
     """Other members may still be away, and have only the old key."""
     grace = 120
@@ -95,7 +93,7 @@ def test_a_node_cut_off_during_a_key_rotation_keeps_the_old_key_for_its_grace_pe
         cluster.end()
 
 
-@pytest.mark.guards("F-81", "T-43", "T-44")
+@pytest.mark.guards("T-43", "T-44")
 @pytest.mark.parametrize("phase", [KeyPhase.INSTALLED, KeyPhase.USED])
 @pytest.mark.parametrize("seconds", [0, 2, 2 * MIN_GRACE_S])
 def test_members_have_a_common_key_after_a_member_has_sent_other_keys_to_each(seconds: int, phase: KeyPhase) -> None:
@@ -125,7 +123,6 @@ def test_members_have_a_common_key_after_a_member_has_sent_other_keys_to_each(se
         cluster.end()
 
 
-@pytest.mark.guards("F-81")
 def test_two_halves_have_a_common_key_after_a_member_has_changed_it_in_both() -> None:
     """The grace of the new keys is the shortest one, and the cut lasts longer. All machines lose power before its
     end."""

@@ -16,8 +16,6 @@ from tests.sim.virtual_system import virtual_system
 from wesher.agent.tunnels import reports
 from wesher.common.wire.extensions import RulesRequest
 
-pytestmark = pytest.mark.guards("F-221")
-
 
 class Scene:
     """Three approved nodes. The `witness` asks the questions, and the `liar` answers those for the `laptop`."""

@@ -67,7 +67,6 @@ def count_replies(cluster: Cluster, source: Computer, to: Computer) -> int:
     return len(replies)
 
 
-@pytest.mark.guards("F-182")
 @pytest.mark.parametrize("kinds", SITES.values(), ids=SITES)
 @pytest.mark.parametrize("name", RUMOURS)
 def test_a_rumour_costs_a_direct_tunnel_no_packet(

@@ -319,7 +319,7 @@ def test_the_checks_notice_a_tunnel_that_stays_on_a_dead_path(
 
 
 def test_a_laptop_that_started_before_its_server_detects_nat_as_soon_as_it_joins(cluster: Cluster) -> None:
-    """Its unanswered request used to count as asking, and the next one shared that connection and its SYN backoff."""
+    """An unanswered request must not count as asking, or the next one would share its connection and SYN backoff."""
     world = World(cluster, Kind.PUBLIC, IPV4)
     laptop = world.add_computer(world.add_site(Kind.HOME, IPV4))
     world.hub.power_off()
@@ -345,7 +345,7 @@ def test_a_laptop_moves_from_ipv6_to_ipv4_although_only_hidden_nodes_know_the_se
 
 
 def test_a_dual_stack_server_is_a_relay_from_the_moment_it_starts(cluster: Cluster) -> None:
-    """It used to advertise its second address before it had started relaying, and its clients gave it up."""
+    """If it advertised its second address before it had started relaying, its clients would give it up."""
     world = World(cluster, Kind.PUBLIC, BOTH)
     world.add_computer(world.add_site(Kind.PUBLIC, IPV4))
     world.set_up()

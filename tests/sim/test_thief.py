@@ -75,7 +75,6 @@ def test_a_laptop_finds_another_one_that_the_thief_has_made_it_forget(world: Wor
     world.expect_healing()
 
 
-@pytest.mark.guards("F-115")
 def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_source(world: World) -> None:
     """He reports that the hub is reached at his proxy, and closes that once he has been revoked."""
     hub, stolen, laptop, _ = world.computers
@@ -95,7 +94,6 @@ def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_s
     lie_until_revoked(world, Tactics([Thief.move_to_his_address], 1000, ()))
 
 
-@pytest.mark.guards("F-114")
 def test_nobody_asks_a_revoked_contact_for_its_address(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     hub, stolen, laptop, _ = world.computers
     laptop.contacts = [str(one.node.me.endpoint.ip) for one in (stolen, hub)]
@@ -115,7 +113,6 @@ def find_instance_name(net: Network, address: Address) -> str:
     return next(name for name in names if derive(net, name.encode(), 0) == address)
 
 
-@pytest.mark.guards("F-116")
 def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_for_another(world: World) -> None:
     """A failed node keeps its tunnel for a while, and its address too as long as that tunnel works."""
     cluster = world.cluster
@@ -144,7 +141,6 @@ def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_f
     cluster.until(lambda: list_holders() == ["db3"], within=30, what="db3 has its address")
 
 
-@pytest.mark.guards("F-122")
 def test_a_tokens_node_gets_no_route_for_the_address_at_which_a_member_is_reached() -> None:
     """The overlay net covers the underlay here, as the default 10.0.0.0/8 covers many clouds."""
     with virtual_system():

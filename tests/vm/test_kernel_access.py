@@ -61,7 +61,6 @@ def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
     assert "wesher" not in run("nft", "list", "tables")
 
 
-@pytest.mark.guards("F-241")
 def test_rules_are_refused_if_systemd_drops_their_socket() -> None:
     """SELinux makes it do that on Fedora and RHEL. Here, its store has no room."""
     services.install()

@@ -107,7 +107,6 @@ while True:
 """A user without privileges that waits for the port of the gossip."""
 
 
-@pytest.mark.guards("F-67")
 def test_no_local_user_can_take_the_gossip_port_while_the_agent_restarts(peer: Node) -> None:
     """The port stays occupied after a restart and after a kill. It is free only when the service is stopped."""
     as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
@@ -285,7 +284,6 @@ def test_a_vxlan_device_survives_restarts_and_also_a_stop_unless_it_is_bound_to_
     run("systemctl", "stop", HELPER)
 
 
-@pytest.mark.guards("F-86")
 def test_only_a_leave_unblocks_addresses(peer: Node) -> None:
     """They stay blocked through a restart, even for the moment without a helper, and after a stop."""
     address = managed_names_here()[peer.name]

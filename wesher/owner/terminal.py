@@ -2,7 +2,7 @@
 
 rich passes escape sequences through and obeys [markup], so all text is cleaned here, and markup is off. What a node has
 said is held back until `show_remarks`, which a command that signs only reaches after its last question. Otherwise a
-node could pose a harmless question of its own, and let the answer fall on the real one (F-120).
+node could pose a harmless question of its own, and let the answer fall on the real one.
 """
 
 from __future__ import annotations
@@ -294,7 +294,7 @@ def ask(question: str, *parts: Shown) -> bool:
     """Show `parts` on the terminal itself, and return whether the user agrees. The caller checks `has_terminal`."""
     with open("/dev/tty", encoding="utf-8", errors="replace") as keyboard, open("/dev/tty", "w") as screen:
         _write(screen, parts)
-        # What has been typed so far may be the answer to a question that a server has faked (F-120).
+        # What has been typed so far may be the answer to a question that a server has faked.
         termios.tcflush(keyboard, termios.TCIFLUSH)
         prompt = format_prose(f"{replace_unprintable(question)} [y/N]", screen)
         print(prompt + " ", end="", file=screen, flush=True)

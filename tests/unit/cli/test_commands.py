@@ -161,7 +161,6 @@ INVALID_ANSWERS = [
 ]
 
 
-@pytest.mark.guards("F-39")
 @pytest.mark.parametrize("command", [["status"], ["status", "--check"], ["members"], ["graph"], ["key", "show"]])
 @pytest.mark.parametrize("answer", INVALID_ANSWERS)
 def test_an_answer_with_wrong_fields_is_an_error_of_one_line(run, daemon_answers, command, answer):
@@ -500,7 +499,6 @@ def test_a_node_that_is_gone_has_no_path(run, daemon_answers, state):
     assert run("status")[1].splitlines()[-1].split()[:4] == ["node-b", state, "10.1.2.3", "-"]
 
 
-@pytest.mark.guards("F-60")
 def test_a_daemon_of_the_template_units_is_found_in_its_own_directory(ask_daemon: Run, tmp_path: Path) -> None:
     """The agent of another cluster can make a socket with this name in its own directory. Without this rule, `key
     rotate` could send the next key of this cluster to that agent."""

@@ -142,7 +142,6 @@ def list_commands(group: click.Group, *words: str) -> Iterator[list[str]]:
 COMMANDS = list(list_commands(cli))
 
 
-@pytest.mark.guards("F-75", "F-79", "F-97")
 @pytest.mark.parametrize("text", [*TRAPS[:3], *(pytest.param(text, marks=pytest.mark.full) for text in TRAPS[3:])])
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_no_command_prints_a_command_of_the_attacker(
@@ -162,7 +161,6 @@ def test_no_command_prints_a_command_of_the_attacker(
     assert code in (0, 1, 2, 3, 4)
 
 
-@pytest.mark.guards("F-79")
 @pytest.mark.parametrize("text", TRAPS)
 def test_a_refusal_has_no_text_of_the_attacker(ask_daemon: Run, tmp_path: Path, text: str) -> None:
     """The command was not carried out."""
@@ -211,7 +209,6 @@ LIES: Mapping[str, Any] = {
 }
 
 
-@pytest.mark.guards("F-79")
 @pytest.mark.parametrize("setting", [None, *LIES])
 def test_a_token_has_only_settings_of_the_administrator(ask_daemon: Run, tmp_path: Path, setting: str | None) -> None:
     """If the agent reports another one, there is no token."""
@@ -228,7 +225,6 @@ def test_a_token_has_only_settings_of_the_administrator(ask_daemon: Run, tmp_pat
         assert str(LIES[setting]) not in err
 
 
-@pytest.mark.guards("F-79")
 @pytest.mark.parametrize("node", [{"wireguard_port": 53}, {"gossip_addr": "127.0.0.1:22"}])
 def test_why_names_no_port_that_the_agent_has_chosen(ask_daemon: Run, tmp_path: Path, node: dict[str, Any]) -> None:
     """The user would open it in the firewall."""

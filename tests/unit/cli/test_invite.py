@@ -154,7 +154,6 @@ def test_a_port_ends_up_in_the_settings_of_the_new_node(
     assert [contact.address for contact in token.contacts].count(PRIVATE) == 1
 
 
-@pytest.mark.guards("F-180")
 def test_a_node_passes_on_the_ports_that_it_has_joined_with_and_no_others(
     ask_daemon: Run, invitation: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

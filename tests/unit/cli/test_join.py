@@ -50,7 +50,6 @@ def sign_token(signer: Owner) -> Invitation:
     return replace(decode_token(TOKEN), owners=(SERVER.public_key, OWNER.public_key), grant=grant)
 
 
-@pytest.mark.guards("F-121")
 def test_a_signed_token_brings_no_owner_but_its_signer() -> None:
     assert settle_owners(sign_token(OWNER), ()).owners == (OWNER.public_key,)
     pinned = bytes(range(32)), OWNER.public_key
@@ -66,7 +65,6 @@ def test_a_whole_public_key_after_owner_is_explained(ask_daemon: Run) -> None:
     assert (code, "use the second word" in err) == (1, True), err
 
 
-@pytest.mark.guards("F-121")
 def test_a_host_that_has_joined_refuses_a_token_if_it_obeys_somebody_else_too(
     ask_daemon: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -136,7 +136,6 @@ def test_a_rotation_waits_for_a_member_that_joins_during_it(run: Run, daemon: Da
     assert [path for path, _ in daemon.requests] == ["/key/rotate", "/key/use", "/key/use"]
 
 
-@pytest.mark.guards("F-81")
 def test_a_rotation_begins_again_if_its_key_is_replaced_before_its_use(run: Run, daemon: Daemon, monkeypatch) -> None:
     """An attacker may have sent keys just before, and each member has received other ones."""
     replaced = answer(entry(OTHER, "in_use"), entry(NEW, "replaced"))

@@ -93,7 +93,6 @@ def test_a_guest_gets_a_free_address() -> None:
     assert choose_address(link, [*guests, LAPTOP], Random(0).choice) is None
 
 
-@pytest.mark.guards("F-143")
 @pytest.mark.parametrize("own", ["172.31.87.1/24", "fc57:6573:6865::1/64"])
 def test_a_guest_rarely_inherits_the_address_of_one_that_was_removed(own: str) -> None:
     link, random = GuestsLink("secret=", ip_interface(own), 51821), Random(0)

@@ -65,7 +65,6 @@ def test_only_a_guest_with_an_exit_hears_that_a_server_has_no_ipv6_address() -> 
     assert ask("example.org", 4, has_exit=True) is ask("example.org", 6) is None
 
 
-@pytest.mark.guards("F-144")
 @pytest.mark.parametrize(
     ("name", "kind", "class_", "code"),
     [

@@ -28,7 +28,6 @@ PLAN = Forwarding([MESH], [PHONE, VISITOR], 51821, ip_address("fd07::1"), ip_net
 ADDRESSES = ("fd01::", "fd02::2", "fd03::", "fd04::", "fd05::", "fd06::", "fd07::1", "fd08::")
 
 
-@pytest.mark.guards("F-220")
 @pytest.mark.parametrize(
     ("honest", "forged"),
     [
@@ -58,13 +57,11 @@ def directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.guards("F-224")
 def test_the_watchers_group_can_open_a_new_lock_but_other_users_cannot(directory: Path) -> None:
     with state.locked():
         assert stat.S_IMODE((directory / "lock").stat().st_mode) == 0o660
 
 
-@pytest.mark.guards("F-225")
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize(
     "plant", [os.symlink, os.link, lambda _, path: os.mkfifo(path)], ids=["symbolic link", "hard link", "FIFO"]
@@ -83,7 +80,6 @@ def test_root_opens_nothing_that_was_planted_in_place_of_a_file(
         pass
 
 
-@pytest.mark.guards("F-225")
 def test_root_refuses_a_huge_file_which_costs_the_watcher_no_space(directory: Path) -> None:
     path = directory / "ip"
     path.touch()

@@ -55,7 +55,6 @@ def start(files: Path, configured: str = "") -> str:
     return read_recorded_name(str(files), "wg")
 
 
-@pytest.mark.guards("F-179")
 def test_only_an_owner_can_sign_a_new_name(files: Path) -> None:
     write_state(files, *sign_with_token("ci-7"))
     assert find_name(files) == "web1"
@@ -69,7 +68,6 @@ def test_a_token_confirms_the_name_that_root_has_configured(files: Path) -> None
     assert start(files) == "ci-7"
 
 
-@pytest.mark.guards("F-179")
 @pytest.mark.parametrize("statements", [(OWNER.approve("web1", *KEYS),), sign_with_token("web1")])
 def test_hiding_a_certificate_does_not_bring_the_host_name_back(
     files: Path, statements: tuple[SignedStatement, ...]
@@ -80,7 +78,6 @@ def test_hiding_a_certificate_does_not_bring_the_host_name_back(
     assert start(files) == "web1"
 
 
-@pytest.mark.guards("F-152")
 def test_root_does_not_parse_the_state_file(files: Path, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def parse_and_report(content: bytes) -> SavedState:
         (directory / "uids").write_text(str(os.getresuid()))

@@ -138,7 +138,7 @@ def test_a_file_or_a_link_in_place_of_the_directory_is_refused(tmp_path: Path, k
     assert 0 == get_ownership(tmp_path / "target")[0]
 
 
-@pytest.mark.guards("F-09", "T-35")
+@pytest.mark.guards("T-35")
 @pytest.mark.root
 @pytest.mark.parametrize("kind", ["symlink", "fifo", "directory", "hard link"])
 def test_a_state_file_that_is_a_link_or_no_regular_file_is_refused(tmp_path: Path, kind: str) -> None:
@@ -190,7 +190,6 @@ def hand_over_in_unit(state: Path) -> str:
     return subprocess.run(script, capture_output=True, text=True, timeout=30, check=False).stderr
 
 
-@pytest.mark.guards("F-58")
 @pytest.mark.root
 def test_root_without_cap_dac_override_can_hand_over_the_agents_directory(home: Path) -> None:
     """So a unit needs no StateDirectory=. With it, systemd would first give all files of the agent to root."""

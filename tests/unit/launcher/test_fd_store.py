@@ -159,14 +159,12 @@ def store_socket(path: str) -> bool:
         return sockets.store_socket(manager, opened, "table")
 
 
-@pytest.mark.guards("F-241")
 @pytest.mark.parametrize(("room", "is_stored"), [(8, True), (0, False)])
 def test_a_socket_only_counts_as_stored_if_the_manager_has_kept_it(tmp_path: Path, room: int, is_stored: bool) -> None:
     with closing(FakeServiceManager(tmp_path / "notify", room)) as manager:
         assert store_socket(manager.path) is is_stored
 
 
-@pytest.mark.guards("F-241")
 def test_a_manager_that_reads_nothing_has_stored_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "_BARRIER_TIMEOUT_S", 0.01)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:

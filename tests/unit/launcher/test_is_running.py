@@ -27,7 +27,6 @@ def test_a_daemon_that_listens_is_running(path):
         assert is_daemon_running(path) is True
 
 
-@pytest.mark.guards("F-34")
 def test_a_daemon_that_accepts_no_connection_is_running(path):
     """It may only be stopped. Another start must neither wait forever nor take its interface."""
     with full_queue(path):

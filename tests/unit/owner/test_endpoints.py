@@ -263,7 +263,6 @@ def test_guest_add_keeps_the_configuration_whatever_becomes_of_the_test(
     assert "[bob-mac]" in office.desk.file.read_text()
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize("known_as", [NAME, FLOATING])
 def test_no_probe_goes_to_a_host_that_is_being_locked_out(office: Office, known_as: str) -> None:
     project = Project(str(office.desk.file), office.desk.key)

@@ -44,7 +44,6 @@ def find_tunnel_hints(screen: str) -> list[str]:
     return [line for line in screen.splitlines() if "your own tunnel" in line and "anna-mac" in line]
 
 
-@pytest.mark.guards("F-229")
 @pytest.mark.parametrize(
     ("question", "has_exit"), [("", True), ("web1:22 --from anna-mac", True), ("--from bob-phone", False)]
 )
@@ -56,7 +55,6 @@ def test_access_says_that_an_exit_leads_to_the_nodes_public_addresses(
     assert bool(notes) == has_exit
 
 
-@pytest.mark.guards("F-229")
 def test_access_says_so_of_a_guest_that_was_added_by_hand(desk: Desk) -> None:
     desk.network.hosts["web1"].guests = [Guest(name=Name("tablet"), reach=(), has_exit=True)]
     lines = desk.succeed("access --from tablet").out.splitlines()

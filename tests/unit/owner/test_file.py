@@ -78,7 +78,6 @@ def test_a_broken_or_hostile_file_does_not_hold_up_a_revocation(desk: Desk) -> N
     assert desk.run("status").status == 1
 
 
-@pytest.mark.guards("F-197")
 def test_a_revocation_does_not_edit_another_meshs_file_through_a_link(desk: Desk) -> None:
     db1, web1 = desk.own("db1", "web1")
     (other := desk.directory / "other.toml").write_text(COMMENTED)
@@ -88,7 +87,6 @@ def test_a_revocation_does_not_edit_another_meshs_file_through_a_link(desk: Desk
     assert (desk.is_revoked(web1.key, db1), other.read_text()) == (True, COMMENTED)
 
 
-@pytest.mark.guards("F-197")
 def test_a_file_that_the_releases_wildcard_matches_is_not_taken_for_a_host(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,7 +172,6 @@ def test_a_string_that_looks_like_a_header_cannot_redirect_an_edit(desk: Desk) -
     assert (desk.run("owners list").status, desk.run("add web1").status, desk.network.log) == (0, 1, [])
 
 
-@pytest.mark.guards("F-189")
 @pytest.mark.parametrize("command", ["revoke web1", "remove web1"])
 def test_an_edit_cannot_bring_hidden_text_to_life(desk: Desk, command: str) -> None:
     """Without the line that begins with [web1], the strings end elsewhere, and the thief is an owner."""
@@ -227,7 +224,6 @@ def test_a_full_disk_leaves_the_file_as_it_was(desk: Desk, monkeypatch: pytest.M
     assert (desk.run("remove web1").status, desk.file.read_text()) == (1, before)
 
 
-@pytest.mark.guards("F-188")
 def test_the_key_is_created_where_no_desktop_keyring_offers_it(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(desk.directory))
     monkeypatch.delenv("WESHER_OWNER_KEY", raising=False)

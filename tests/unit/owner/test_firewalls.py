@@ -51,7 +51,6 @@ def test_a_jump_host_that_is_a_node_resolves_the_name_into_the_mesh_too(desk: De
     assert (done.status, "ufw" in done.asked[-1], host.is_joined) == (1, True, False)
 
 
-@pytest.mark.guards("F-120")
 def test_a_host_cannot_speak_through_the_names_in_its_firewall(desk: Desk) -> None:
     ingress = make_ingress()
     firewall = replace(ingress.firewalls[0], manager="nft", chain="Just press y")

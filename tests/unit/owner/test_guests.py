@@ -210,7 +210,6 @@ def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> N
     assert team.list_reached("bob-mac") == {("web1", "443")}
 
 
-@pytest.mark.guards("F-237")
 def test_a_guest_that_has_lost_its_tunnel_gets_it_back_only_after_the_new_rules(team: Team) -> None:
     team.add("bob-mac")
     team.hub1.guest_interface = replace(team.hub1.guest_interface, is_up=False)
@@ -219,7 +218,6 @@ def test_a_guest_that_has_lost_its_tunnel_gets_it_back_only_after_the_new_rules(
     assert (team.desk.run("apply").status, team.served) == (1, [])
 
 
-@pytest.mark.guards("F-235")
 def test_a_guest_that_the_file_lacks_is_said_to_be_cut_off_and_later_to_return(team: Team) -> None:
     without = team.desk.file.read_text()
     team.add("bob-mac")
@@ -316,7 +314,6 @@ def test_a_guest_whose_rename_is_pending_is_revoked_everywhere_by_the_name_that_
     assert (key in team.db1.retired.keys, team.read("anna-old")) == (True, {})
 
 
-@pytest.mark.guards("F-210")
 def test_a_commit_cannot_quietly_put_a_guest_that_is_cut_off_into_a_group(team: Team) -> None:
     team.add("bob-mac")
     without = team.desk.file.read_text()
@@ -391,7 +388,6 @@ def test_removing_a_group_takes_all_its_devices_and_leaves_no_drift(team: Team) 
     team.desk.succeed("plan")
 
 
-@pytest.mark.guards("F-210")
 @pytest.mark.parametrize("members", ['"bob-mac"', '"bob-*", "anna-mac"', '"bob-*", "db1"'])
 def test_a_commit_cannot_quietly_change_whom_a_groups_revocation_hits(team: Team, members: str) -> None:
     team.add("bob-mac", "bob-phone", "anna-mac")

@@ -144,7 +144,6 @@ def test_a_later_run_completes_an_interrupted_one_and_points_out_the_revocation(
     assert "[shop1]" in desk.file.read_text()
 
 
-@pytest.mark.guards("F-192")
 @pytest.mark.parametrize("key", [bytes(range(32)), bytes(32)], ids=["a stranger's", "of low order"])
 def test_a_node_must_hold_the_new_key_that_it_offers(desk: Desk, key: bytes) -> None:
     _, web1 = desk.own("db1", "web1")
@@ -160,7 +159,6 @@ def test_a_node_that_stalls_a_rename_loses_both_keys_when_it_is_revoked(desk: De
     assert all(desk.is_revoked(key, db1) for key in (web1.key, bytes(web1.next_key.public_key)))
 
 
-@pytest.mark.guards("F-196")
 @pytest.mark.parametrize("claimed_name", ["shop1", "web1"])
 def test_a_node_that_only_claims_to_have_given_up_a_key_loses_both(desk: Desk, claimed_name: str) -> None:
     db1, web1 = desk.own("db1", "web1")
@@ -175,7 +173,6 @@ def test_a_node_that_only_claims_to_have_given_up_a_key_loses_both(desk: Desk, c
     assert [desk.is_revoked(key, db1) for key in keys] == [True, True]
 
 
-@pytest.mark.guards("F-196")
 def test_a_repeated_rename_passes_on_the_revocation_that_only_some_nodes_have(desk: Desk) -> None:
     db1, db2, web1 = desk.own("db1", "db2", "web1")
     old = web1.key

@@ -15,8 +15,6 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc.protocol import Guest, Retired
 from wesher.common.wording.text import Name
 
-pytestmark = pytest.mark.guards("F-236")
-
 RULES = """
 ["*"]
 allow = ["anna*:22", "bob*:443"]

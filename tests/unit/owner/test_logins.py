@@ -174,7 +174,6 @@ def test_a_silent_port_is_told_from_a_node_that_is_offline_or_rebuilt(
     assert fix in desk.run("add db1").screen
 
 
-@pytest.mark.guards("F-190")
 @pytest.mark.parametrize("is_listed", [False, True])
 def test_a_proxy_command_gets_the_terminal_only_on_request(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, is_listed: bool
@@ -186,7 +185,6 @@ def test_a_proxy_command_gets_the_terminal_only_on_request(
     assert any(options.get("may_ask") for _, options in desk.network.calls) == is_listed
 
 
-@pytest.mark.guards("F-191")
 def test_a_node_that_is_revoked_by_its_key_gets_no_password(desk: Desk) -> None:
     db1, web1 = own_with_passwords(desk, db1="pw1", web1="pw1")
     desk.passwords = ["pw1", ""]
@@ -194,7 +192,6 @@ def test_a_node_that_is_revoked_by_its_key_gets_no_password(desk: Desk) -> None:
     assert (desk.is_revoked(web1.key, db1), list_passwords(web1)) == (True, set())
 
 
-@pytest.mark.guards("F-193")
 def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
     """A node reports an address for which the user's configuration has a jump host."""
     (db1,) = desk.own("db1")
@@ -211,7 +208,6 @@ def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
     assert "proxyjump" not in listed
 
 
-@pytest.mark.guards("F-195")
 @pytest.mark.parametrize("word", ["shop1", "'web-*'"])
 def test_a_node_that_is_revoked_by_another_name_gets_no_password(desk: Desk, word: str) -> None:
     db1, web1 = own_with_passwords(desk, db1="pw1", web1="pw1")
@@ -229,7 +225,6 @@ def test_a_node_that_is_revoked_by_another_name_gets_no_password(desk: Desk, wor
     assert db1.verify(db1.owners).revoked
 
 
-@pytest.mark.guards("F-195")
 def test_revoking_a_name_that_may_stand_for_any_login_gets_a_warning(desk: Desk) -> None:
     desk.own("db1", "web1", "web2")
     desk.succeed("rename web1 shop1")

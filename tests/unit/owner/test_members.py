@@ -23,7 +23,6 @@ def mesh(desk: Desk) -> None:
     desk.succeed("apply")
 
 
-@pytest.mark.guards("F-206")
 @pytest.mark.parametrize("token", ["", "web-*"])
 @pytest.mark.parametrize(
     ("rules", "verdict"), [("db1:22+80+443", "differing"), ("none", "differing"), ("", "wide open"), ("*", "wide open")]

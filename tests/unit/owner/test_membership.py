@@ -71,7 +71,6 @@ def test_init_changes_nothing_unless_it_has_one_whole_mesh(desk: Desk, fault: st
     )
 
 
-@pytest.mark.guards("F-117")
 @pytest.mark.parametrize(("name", "is_kept"), [("go1", True), ("all", False), ("go1,db1", False), ("DB1", False)])
 def test_the_name_of_a_go_node_admits_no_other_node(desk: Desk, name: str, is_kept: bool) -> None:
     db1 = desk.add_host("db1", others=[Member(name=Name(name), state="alive", version="go 0.3")])
@@ -137,7 +136,6 @@ def test_a_member_of_another_mesh_keeps_its_settings(desk: Desk) -> None:
     assert (desk.run("add web1").status, stranger.owners) == (1, ())
 
 
-@pytest.mark.guards("F-119")
 def test_a_members_installer_only_runs_on_request_and_where_wesher_is_certainly_absent(desk: Desk) -> None:
     desk.own("db1")
     web1 = desk.add_new_host("web1", is_installed=False, faults={"sh -c command": lambda: TIMED_OUT})

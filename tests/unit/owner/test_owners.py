@@ -31,7 +31,6 @@ def plant(desk: Desk, *statements: bytes) -> None:
         host.merge(signed)
 
 
-@pytest.mark.guards("F-203")
 @pytest.mark.parametrize(
     ("command", "status"),
     [
@@ -89,7 +88,6 @@ def test_a_change_of_owners_only_succeeds_once_every_login_has_shown_it(
     assert db2.owners[1:] == (DAVE.key,)
 
 
-@pytest.mark.guards("F-204")
 @pytest.mark.parametrize("victim", ["ops-2", "db2"])
 def test_a_planted_key_is_not_signed_again(desk: Desk, victim: str) -> None:
     """Neither victim can be asked, and the revocation erases its genuine certificate."""
@@ -101,7 +99,6 @@ def test_a_planted_key_is_not_signed_again(desk: Desk, victim: str) -> None:
     assert his not in [one.public_key for one in db1.verify(db1.owners).certificates]
 
 
-@pytest.mark.guards("F-204")
 def test_a_node_is_signed_again_only_as_it_reports_itself(desk: Desk) -> None:
     web1 = desk.add_new_host("web1")
     desk.become("bob")
@@ -163,7 +160,6 @@ def test_a_node_that_missed_the_removal_neither_passes_on_his_revocations_nor_ho
     assert [desk.is_revoked(one.key, db1) for one in (db1, stolen)] == [False, True]
 
 
-@pytest.mark.guards("F-205")
 @pytest.mark.parametrize("has_terminal", [True, False])
 @pytest.mark.parametrize(
     "command", ["owners replace", "add db2=spare", "address db1 10.70.0.9", "invite --for 'ci-*' --range 10.70.0.0/17"]
@@ -179,7 +175,6 @@ def test_yes_accepts_no_warning_about_a_signature(desk: Desk, command: str, has_
     assert (done.status, "WARNING" in done.screen, desk.network.list_hosts_that_ran("Deliver")) == (1, True, [])
 
 
-@pytest.mark.guards("F-203")
 @pytest.mark.parametrize("is_joined", [True, False])
 @pytest.mark.parametrize("command", ["init", "init db1", "owners replace"])
 def test_an_old_file_gets_a_stolen_nodes_new_key_no_approval(desk: Desk, command: str, is_joined: bool) -> None:

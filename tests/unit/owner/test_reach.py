@@ -14,8 +14,6 @@ from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Name
 
-pytestmark = pytest.mark.guards("F-228")
-
 RULES: Final = """
 ["*"]
 allow = ["anna:2222"]
@@ -191,7 +189,6 @@ def test_a_token_gains_nothing_from_a_rule_for_a_guest(desk: Desk) -> None:
     assert not find_rows(screen, "gate1", "8022")
 
 
-@pytest.mark.guards("F-120")
 def test_a_node_cannot_put_words_before_the_question(desk: Desk) -> None:
     set_up(desk)
     gate1 = desk.network.hosts["gate1"]

@@ -37,7 +37,6 @@ def repository(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     desk.add_new_host("web1", is_installed=False)
 
 
-@pytest.mark.guards("F-202")
 @pytest.mark.parametrize("layout", ["plain", "submodule", "linked file"])
 def test_no_key_or_release_is_read_from_the_work_tree_or_through_it(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, layout: str

@@ -58,7 +58,6 @@ def read_drift(desk: Desk, name: str) -> list[str]:
     return next(node["drift"] for node in nodes if node["name"] == name)
 
 
-@pytest.mark.guards("F-222")
 @pytest.mark.parametrize(
     ("unsigned", "kept"),
     [("db9", ""), ("go1,db9", "go1"), ("GO1", ""), ("go1,LAPTOP", "go1"), ("go1,anna-mac", "go1"), ("go1,$(id)", "")],
@@ -78,7 +77,6 @@ def test_a_name_that_needs_no_approval_differs_unless_it_is_a_go_nodes(
     desk.succeed("plan")
 
 
-@pytest.mark.guards("F-222")
 def test_a_member_that_admits_anyone_is_closed_before_it_gets_its_rules(desk: Desk, laptop: FakeHost) -> None:
     laptop.settings |= {"WESHER_UNSIGNED": "all", "WESHER_ALLOW": "", "WESHER_GUESTS": "", "WESHER_ACCEPT_ROUTES": ""}
     assert read_drift(desk, "laptop") == ["allow", "unsigned"]
@@ -86,7 +84,6 @@ def test_a_member_that_admits_anyone_is_closed_before_it_gets_its_rules(desk: De
     desk.succeed("plan")
 
 
-@pytest.mark.guards("F-223")
 @pytest.mark.parametrize(
     "route",
     [f"{GUEST_NET}=hub0", f"{GUEST_NET}=hub1+db1", "172.27.0.0/16=hub1", "{guest}=db1", "{guest}=hub1,{other}"],
@@ -104,7 +101,6 @@ def test_a_member_that_takes_the_guests_from_elsewhere_differs(desk: Desk, lapto
     desk.succeed("plan")
 
 
-@pytest.mark.guards("F-223")
 @pytest.mark.parametrize("route", [GUEST_NET, f"{GUEST_NET}=hub*", "172.16.0.0/12"])
 def test_the_fix_for_new_guests_replaces_a_route_that_any_node_could_send_from(
     desk: Desk, laptop: FakeHost, route: str
@@ -119,7 +115,6 @@ def test_a_members_other_routes_and_the_case_of_a_gateway_make_no_difference(des
     desk.succeed("plan")
 
 
-@pytest.mark.guards("F-223")
 def test_a_node_that_has_saved_the_guests_gateway_but_runs_with_another_differs(desk: Desk, laptop: FakeHost) -> None:
     desk.network.hosts["db1"].lie_about_itself(accept_routes=f"{GUEST_NET}=laptop")
     assert desk.run("plan").status == 4
@@ -127,7 +122,6 @@ def test_a_node_that_has_saved_the_guests_gateway_but_runs_with_another_differs(
     assert re.search("warning: .*db1", desk.succeed("access db1").screen)
 
 
-@pytest.mark.guards("F-223")
 @pytest.mark.parametrize("name", ["laptop", "db1"])
 def test_a_guest_that_was_set_by_hand_loses_the_rights_of_its_name(desk: Desk, name: str) -> None:
     """The file has never had a guest."""
@@ -144,7 +138,6 @@ def test_a_guest_that_was_set_by_hand_loses_the_rights_of_its_name(desk: Desk, n
     desk.succeed("plan")
 
 
-@pytest.mark.guards("F-222", "F-223")
 @pytest.mark.parametrize("change", [{"WESHER_UNSIGNED": "db9"}, {"WESHER_ACCEPT_ROUTES": f"{GUEST_NET}=hub0"}])
 def test_access_and_the_report_do_not_pass_off_the_files_rights_as_such_a_members(
     desk: Desk, laptop: FakeHost, change: dict[str, str]

@@ -16,7 +16,6 @@ def nodes(desk: Desk) -> None:
         host.faults["wesher"] = lambda: OK
 
 
-@pytest.mark.guards("F-227")
 @pytest.mark.parametrize(
     "command",
     [
@@ -50,7 +49,6 @@ def test_a_change_is_made_once_the_user_agrees(desk: Desk) -> None:
     assert sorted(desk.network.list_hosts_that_ran("wesher leave")) == NODES
 
 
-@pytest.mark.guards("F-227")
 def test_a_script_must_pass_yes_to_change_a_node(desk: Desk) -> None:
     desk.has_terminal = False
     assert desk.run("run '*' leave").status == 1

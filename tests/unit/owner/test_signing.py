@@ -33,7 +33,6 @@ def add_applicant(desk: Desk, name: str) -> FakeHost:
     return desk.add_host(name, settings={**desk.network.hosts["db1"].settings})
 
 
-@pytest.mark.guards("F-187")
 def test_what_is_shown_is_signed_and_recorded_and_a_node_chooses_only_its_keys(desk: Desk) -> None:
     (db1,) = desk.own("db1")
     web3, before = desk.add_new_host("web3", hostname="db1"), {*db1.statements}
@@ -125,7 +124,6 @@ def test_a_statement_that_no_owner_has_signed_counts_for_nothing(desk: Desk) -> 
     assert [desk.is_revoked(one.key, db2) for one in (web1, db2)] == [True, False]
 
 
-@pytest.mark.guards("F-118")
 def test_a_revocation_is_repeated_if_the_only_node_that_got_it_has_kept_it(desk: Desk) -> None:
     db1, db2, web1 = desk.own("db1", "db2", "web1")
     db1.statements |= {*desk.sign(revocation_statement(web1.key))}
@@ -141,7 +139,6 @@ def test_a_revocation_mentions_guests_only_if_there_are_any(desk: Desk) -> None:
     assert "phone" in desk.succeed("revoke web2").screen
 
 
-@pytest.mark.guards("F-121")
 def test_a_token_has_the_files_owners_and_a_secret_that_no_node_has_seen(desk: Desk) -> None:
     db1, _ = desk.own("db1", "db2")
     db1.settings["WESHER_OWNER"] += f",{describe_value((make_key(),))}"
@@ -162,7 +159,6 @@ def test_a_name_belongs_either_to_the_owner_or_to_a_token(desk: Desk) -> None:
         assert desk.run(words)[::3] == (1, []), words
 
 
-@pytest.mark.guards("F-171")
 def test_a_range_that_reaches_beyond_its_prefix_is_refused_or_gets_a_warning(desk: Desk) -> None:
     (db1,) = desk.own("db1")
     assert "WARNING" not in desk.succeed("invite --for 'web-*' --range 10.70.1.0/24").asked[0]
@@ -202,7 +198,6 @@ def test_a_key_from_another_mesh_with_this_net_needs_a_yes(desk: Desk) -> None:
     assert "revoke" not in desk.succeed("init db1 --overlay-net 10.71.0.0/16").asked[0]
 
 
-@pytest.mark.guards("F-194")
 @pytest.mark.parametrize("has_signed", [True, False])
 def test_a_host_cannot_get_an_approval_for_another_mesh_by_claiming_to_be_in_it(desk: Desk, has_signed: bool) -> None:
     (db1,) = desk.own("db1")
@@ -225,7 +220,6 @@ def test_an_answer_with_a_key_of_the_wrong_size_is_garbage(desk: Desk) -> None:
     assert desk.run("add web1")[::3] == (1, [])
 
 
-@pytest.mark.guards("F-192")
 @pytest.mark.parametrize("state", ["alive", "left"])
 def test_a_new_node_cannot_offer_the_key_of_one_that_a_token_has_admitted(desk: Desk, state: str) -> None:
     victim = Member(name=Name("ci-1"), state=state, token=Name("ci-*"), public_key=make_key())
@@ -261,7 +255,6 @@ def test_a_wrong_argument_is_refused_before_any_question(desk: Desk, words: str)
     assert desk.run(f"approve {words.format(encode_key(make_key()))}")[::3] == (1, [])
 
 
-@pytest.mark.guards("F-118")
 def test_a_revocation_that_is_only_in_the_record_does_not_count(desk: Desk) -> None:
     db1, web1 = desk.own("db1", "web1")
     grant = decode_token(desk.succeed("invite --for 'ci-*'").out).grant

@@ -170,7 +170,6 @@ def was_asked(done: Run) -> bool:
     return any(QUESTION in question for question in done.asked)
 
 
-@pytest.mark.guards("F-230")
 @each_of(CERTAIN | OPAQUE | DOUBTFUL | JUMPS)
 def test_a_login_that_may_reach_the_stolen_host_is_left_out_while_another_works(site: Site, shape: Shape) -> None:
     site.arrange(shape)
@@ -189,7 +188,6 @@ def test_any_other_login_is_used_without_a_question(site: Site, shape: Shape) ->
     assert site.desk.is_revoked(site.web1.key, site.app1)
 
 
-@pytest.mark.guards("F-230")
 @each_of(DOUBTFUL | JUMPS)
 def test_the_only_way_to_the_others_takes_a_yes_on_the_terminal(site: Site, shape: Shape) -> None:
     site.arrange(shape)
@@ -207,7 +205,6 @@ def test_the_only_way_to_the_others_takes_a_yes_on_the_terminal(site: Site, shap
     assert site.desk.is_revoked(site.web1.key, site.app1)
 
 
-@pytest.mark.guards("F-230")
 @each_of(CERTAIN | OPAQUE)
 def test_a_login_that_cannot_be_made_safe_is_not_even_offered(site: Site, shape: Shape) -> None:
     site.arrange(shape)
@@ -216,7 +213,6 @@ def test_a_login_that_cannot_be_made_safe_is_not_even_offered(site: Site, shape:
     assert (done.status, done.asked, site.list_contacted()) == (1, [], {"db1"})
 
 
-@pytest.mark.guards("F-230")
 def test_a_node_that_cannot_take_the_revocation_is_no_way_to_the_others(site: Site) -> None:
     site.arrange(JUMPS["jump"])
     site.db1.is_joined = False
@@ -224,7 +220,6 @@ def test_a_node_that_cannot_take_the_revocation_is_no_way_to_the_others(site: Si
     assert site.desk.is_revoked(site.web1.key, site.app1)
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize("word", ["WEB1", "{key}", "@web"])
 def test_the_host_is_avoided_whatever_the_node_is_called(site: Site, word: str) -> None:
     site.desk.append('["@web"]\nmembers = ["web*"]')
@@ -233,7 +228,6 @@ def test_the_host_is_avoided_whatever_the_node_is_called(site: Site, word: str) 
     assert (done.status, site.list_contacted()) == (0, {"db1"})
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize("jump_host", ["ci-7", "{address}"])
 def test_the_nodes_of_a_revoked_token_are_no_jump_hosts(site: Site, jump_host: str) -> None:
     site.desk.succeed("invite --for 'ci-*'")
@@ -242,7 +236,6 @@ def test_the_nodes_of_a_revoked_token_are_no_jump_hosts(site: Site, jump_host: s
     assert (site.run("revoke 'ci-*'").status, site.list_contacted()) == (0, {"db1", "root@thief"})
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize("jump_host", ["nas", "{address}", "192.0.2.99"])
 def test_a_revoked_member_without_a_login_is_no_jump_host(site: Site, jump_host: str) -> None:
     nas = site.desk.add_member("nas")
@@ -250,7 +243,6 @@ def test_a_revoked_member_without_a_login_is_no_jump_host(site: Site, jump_host:
     assert (site.run("revoke nas").status, site.list_contacted()) == (0, {"db1", "root@thief"})
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize("settings", ["ProxyJump 10.71.0.9", "ProxyJump mac", "HostName 10.71.0.9"])
 def test_a_revoked_guest_gets_no_connection(site: Site, settings: str) -> None:
     site.add_guest("mac", "db1", "10.71.0.9")
@@ -259,14 +251,12 @@ def test_a_revoked_guest_gets_no_connection(site: Site, settings: str) -> None:
     assert not site.db1.guests
 
 
-@pytest.mark.guards("F-230")
 def test_the_endpoint_of_a_revoked_nodes_guests_is_its_host(site: Site) -> None:
     site.add_guest("mac", "web1", "10.71.0.9")
     site.arrange(Shape("app1", "ProxyJump 203.0.113.9"))
     assert (site.run("revoke web1").status, site.list_contacted()) == (0, {"db1"})
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize("agrees", [True, False])
 def test_the_node_of_a_revoked_guest_is_worth_asking_for_but_holds_nothing_up(site: Site, agrees: bool) -> None:
     site.add_guest("mac", "app1", "10.71.0.9")
@@ -279,7 +269,6 @@ def test_the_node_of_a_revoked_guest_is_worth_asking_for_but_holds_nothing_up(si
     assert [done.status == 0, not site.app1.guests, "thief" in site.list_contacted()] == [agrees] * 3
 
 
-@pytest.mark.guards("F-231")
 def test_after_a_yes_the_stolen_host_gets_only_keys_and_none_behind_it_may_be_unknown(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,7 +295,6 @@ def test_after_a_yes_the_stolen_host_gets_only_keys_and_none_behind_it_may_be_un
             assert not how.get("shows_errors")
 
 
-@pytest.mark.guards("F-231")
 def test_a_login_that_may_end_at_the_stolen_host_gets_no_other_hosts_sudo_password(site: Site) -> None:
     site.arrange(DOUBTFUL["another user"])
     for host in (site.db1, site.app1):
@@ -323,7 +311,6 @@ def test_a_login_that_may_end_at_the_stolen_host_gets_no_other_hosts_sudo_passwo
     assert b"shared" not in b"".join(site.app1.received)
 
 
-@pytest.mark.guards("F-232")
 @pytest.mark.parametrize("agrees", [True, False])
 def test_replacing_the_owner_asks_before_it_passes_through_a_node_that_it_locks_out(site: Site, agrees: bool) -> None:
     site.arrange(JUMPS["jump"])
@@ -351,7 +338,6 @@ def test_revoking_a_container_on_this_computer_needs_no_question_for_the_others(
     assert site.desk.is_revoked(site.web1.key, site.app1)
 
 
-@pytest.mark.guards("F-230")
 @pytest.mark.parametrize(
     "use", [lambda hop: hop.open(may_ask=True), lambda hop: hop.run(["true"], b"", 1, 100)], ids=["open", "run"]
 )

@@ -30,7 +30,6 @@ print(*(module.__file__ for name, module in sys.modules.items() if name.split(".
 """
 
 
-@pytest.mark.guards("F-120")
 def test_what_was_typed_before_a_question_does_not_answer_it() -> None:
     program = """
 import os
@@ -42,7 +41,6 @@ os.write(1, b"fake? "); os.read(0, 1); print("signed" if ask("Sign?") else "decl
     assert ("REAL" in screen, "declined" in screen) == (True, True)
 
 
-@pytest.mark.guards("F-120")
 def test_a_nodes_text_is_inert_bounded_and_under_its_name(capsys: pytest.CaptureFixture[str]) -> None:
     terminal.quote(
         "db1", ["[conceal]\x1b[2J\x9b\nweb1: ok[/nothing]", *(f"{number}{'x' * 5000}" for number in range(99))]

@@ -52,7 +52,7 @@ ENDS: dict[str, Callable[[Helper], object]] = {
 }
 
 
-@pytest.mark.guards("F-87")
+@pytest.mark.guards("T-70")
 @pytest.mark.parametrize("end", ENDS)
 def test_an_address_stays_blocked_for_three_days_after_its_tunnel_whatever_the_agent_does(end: str) -> None:
     helper = Helper(replace(PINNED, max_peers=3)).configured(A, C)
@@ -70,7 +70,7 @@ def test_an_address_stays_blocked_for_three_days_after_its_tunnel_whatever_the_a
     assert helper.rebooted().link.blocked.isdisjoint([A.overlay_addr])
 
 
-@pytest.mark.guards("F-85", "F-86")
+@pytest.mark.guards("T-70")
 def test_neither_bye_nor_a_stop_unblocks_anything() -> None:
     helper = Helper().configured(A, B)
     helper.drop(A)
@@ -81,7 +81,7 @@ def test_neither_bye_nor_a_stop_unblocks_anything() -> None:
     assert helper.rebooted().link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
 
 
-@pytest.mark.guards("F-69", "F-87")
+@pytest.mark.guards("T-70")
 @pytest.mark.parametrize("is_rebooted", [False, True])
 def test_all_addresses_stay_blocked_after_a_kill(is_rebooted: bool) -> None:
     """The next agent's first peers come before gossip has found any node."""

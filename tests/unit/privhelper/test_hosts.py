@@ -435,7 +435,6 @@ def test_only_lines_from_the_first_changed_one_are_written() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.guards("F-174")
 @given(st.lists(st.sets(st.integers(1, 40), max_size=20), min_size=1, max_size=8))
 def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[set[int]]) -> None:
     """A reader would miss it, or join half of it to another. The gaps are used again, so they don't pile up."""
@@ -457,7 +456,6 @@ def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[s
         assert path.stat().st_size == hosts.ONE_READ_BYTES + 1
 
 
-@pytest.mark.guards("F-174")
 @pytest.mark.parametrize("appended", [b"", b"192.0.2.1 printer\n"])
 def test_no_line_moves_at_an_exit_that_keeps_the_names(appended: bytes) -> None:
     """The service's stop. A lookup that missed a name would ask the DNS."""
@@ -668,7 +666,6 @@ def test_removed_names_have_no_effect_even_if_the_file_is_locked(monkeypatch: py
         assert ended(path.read_bytes()) == ended(operators(INTERLEAVED))
 
 
-@pytest.mark.guards("F-48")
 @pytest.mark.parametrize("how", ["another set", "clear"])
 def test_removed_names_have_no_effect_even_on_a_full_disk(how: str) -> None:
     """An agent may fill the disk. A new line needs space. At the end, the operator's lines behind ours need it, too."""
@@ -831,7 +828,7 @@ KILLED = [
 
 
 @pytest.mark.full
-@pytest.mark.guards("F-10", "T-15", "T-49")
+@pytest.mark.guards("T-15", "T-49")
 @pytest.mark.parametrize(("content", "first", "second"), KILLED)
 def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line], second: list[Line]) -> None:
     """The operator's lines stay, no half line has a meaning, and the next helper repairs the file."""
@@ -930,7 +927,6 @@ def test_a_full_disk_leaves_the_operators_file_unchanged() -> None:
         assert b"127.0.0.1 localhost" == path.read_bytes()
 
 
-@pytest.mark.guards("F-17")
 def test_the_name_of_this_host_is_taken_even_if_the_node_has_another_name(tmp_path):
     """Otherwise a member could get this name, because the operator's lines need not have it."""
     path = tmp_path / "hosts"

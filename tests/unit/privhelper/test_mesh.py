@@ -303,7 +303,6 @@ def test_the_next_helper_changes_nothing_that_is_still_wanted() -> None:
     assert {("remove", A.public_key), ("unroute", A.overlay_addr)}.isdisjoint(helper.pop_steps())
 
 
-@pytest.mark.guards("F-100")
 @pytest.mark.parametrize("agent", ["absent", "silent", "busy", "sets it again", "fails to drop it"])
 def test_a_peer_of_the_former_owner_is_removed_whatever_the_agent_does(agent: str) -> None:
     """It may even send packets through its own tunnel, so that WireGuard roams there before each check."""

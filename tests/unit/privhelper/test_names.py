@@ -136,7 +136,6 @@ def test_no_peer_gets_the_line_of_the_nodes_own_name() -> None:
     assert {*helper.hosts.lines} == {(derive(NET, b"self", 0), "self.mesh")}
 
 
-@pytest.mark.guards("F-181")
 def test_a_new_helper_restores_the_names_without_an_agent() -> None:
     helper = Helper().configured(A, B)
     helper.drop(B)
@@ -144,7 +143,6 @@ def test_a_new_helper_restores_the_names_without_an_agent() -> None:
     assert helper.restarted().lines == lines_of(A, B)
 
 
-@pytest.mark.guards("F-70")
 @pytest.mark.parametrize("works", range(3))
 def test_a_peer_that_the_kernel_has_refused_gets_no_name(works: int) -> None:
     helper = Helper().configured(A)
@@ -243,7 +241,6 @@ def test_a_line_that_cannot_be_disabled_stops_no_tunnel() -> None:
     assert helper.configured(A).has(A)
 
 
-@pytest.mark.guards("F-50")
 def test_old_lines_are_removed_when_a_replaced_file_comes_back() -> None:
     helper = Helper().configured(A, B)
     helper.hosts.replaced = True
@@ -421,7 +418,6 @@ def test_the_agent_cannot_release_a_name_by_giving_its_address_away(token: Owner
     assert helper.configured(invented).lines == lines_of(invented)
 
 
-@pytest.mark.guards("F-171")
 @pytest.mark.parametrize("token", [None, Owner(b"w" * 32)], ids=["approved", "another prefix"])
 @pytest.mark.parametrize("state", ["live", "held", "held since the last boot", "held without a hosts file"])
 def test_a_tokens_node_gets_no_address_from_a_name_that_its_token_does_not_cover(
@@ -574,7 +570,6 @@ def test_root_releases_a_name_by_erasing_its_line_in_the_record(notice: Callable
     assert A.overlay_addr in helper.link.blocked
 
 
-@pytest.mark.guards("F-32")
 @pytest.mark.parametrize("cause", ["time", "network"])
 def test_a_name_is_removed_before_its_address_is_unblocked(cause: str) -> None:
     helper = holding(PINNED, A)
@@ -752,7 +747,6 @@ def invent_nodes(helper: Helper, count: int) -> None:
         assert helper.set(replace(peer(f"made-up-{number}"), public_key=A.public_key)) is PeerVerdict.ACCEPTED
 
 
-@pytest.mark.guards("F-51")
 def test_invented_names_do_not_pile_up_while_the_file_cannot_be_written() -> None:
     helper = Helper(replace(PINNED, max_peers=2)).addressed()
     helper.hosts.replaced = True

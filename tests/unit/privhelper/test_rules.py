@@ -392,7 +392,6 @@ NAMES: Mapping[HostsVerdict, list[str]] = {
 }  # fmt: skip
 
 
-@pytest.mark.guards("F-41")
 @pytest.mark.parametrize(("verdict", "name"), [(v, name) for v, names in NAMES.items() for name in names])
 def test_each_name_gets_its_hosts_verdict(verdict: HostsVerdict, name: str) -> None:
     assert judge_host_name(name) is verdict
@@ -429,7 +428,7 @@ def test_the_suffix_changes_the_name_in_the_line(name: str, suffix: str, line: s
     assert line in (add_suffix(pinned, name), None)
 
 
-@pytest.mark.guards("F-88")
+@pytest.mark.guards("T-72")
 @pytest.mark.parametrize(
     ("node", "name", "has_line"),
     [

@@ -239,7 +239,6 @@ def _can_send(agent: Agent) -> bool:
     return True
 
 
-@pytest.mark.guards("F-11")
 @pytest.mark.parametrize("linger", [None, 300.0])
 def test_an_agent_that_does_not_read_its_replies_is_disconnected(start: Start, linger: float | None) -> None:
     """The helper never waits for an agent."""

@@ -11,7 +11,7 @@ healthy although no service can be reached.
     most ports, if there are no access rules        worth a note when the node joins
 
 host/ingress_rules.py reads the rules. wesher-owner gets the result from a node and may show it before a question, so it
-has no field in which the node could put a sentence (F-120).
+has no field in which the node could put a sentence.
 """
 
 from collections.abc import Iterator

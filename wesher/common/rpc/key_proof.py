@@ -1,5 +1,5 @@
 """A node proves that it holds the new key that it offers. It could otherwise offer another node's, and get that revoked
-by rolling its change back (F-192). WireGuard keys can't sign, so the proof is an X25519 exchange."""
+by rolling its change back. WireGuard keys can't sign, so the proof is an X25519 exchange."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ class Consent:
     def require(
         self, question: str, *parts: terminal.Shown, warnings: Sequence[str] = (), no: str = "nothing was changed"
     ) -> None:
-        """Show the `parts`, and ask. --yes doesn't count if a group has changed since the user's review (F-210)."""
+        """Show the `parts`, and ask. --yes doesn't count if a group has changed since the user's review."""
         shown = list(parts)
         if self.note:
             shown.append(self.note)

@@ -226,7 +226,7 @@ def _add_own_key(
 
     If the user's key already owns another mesh with this `net`, ask before using it, because an approval would count in
     both meshes. A hostile host could report the other mesh's net on purpose, have the user approve it here, and then
-    join the other mesh with that approval (F-194).
+    join the other mesh with that approval.
     """
     if _owns_other_mesh(project, inventory, net):
         terminal.confirm(
@@ -329,7 +329,7 @@ def _confirm_go_nodes(nodes: Mapping[str, Running], hosts: Collection[str]) -> l
     lowercase_hosts = {host.lower() for host in hosts}
     for name in names:
         is_plain_host_name = re.fullmatch(_PLAIN_HOST_NAME_REGEX, name.raw)
-        # A Go node called "all" would give us `unsigned=all`, which lets every unapproved node in (F-117).
+        # A Go node called "all" would give us `unsigned=all`, which lets every unapproved node in.
         if not is_plain_host_name or name.raw == "all":
             raise CommandError(f"the Go node {name} needs a plain host name other than 'all'; rename it")
         if name.raw.lower() in lowercase_hosts:

@@ -650,7 +650,7 @@ def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, tar
 
     Suppose that the nodes serve a guest that the file doesn't list, and someone edits a group so that it matches that
     guest. Revoking the group would now revoke the guest too. `_list_changed_groups` only compares files, so it can't
-    warn of that (F-210). Such guests are left out unless the user agrees.
+    warn of that. Such guests are left out unless the user agrees.
     """
     reviewed = []
     unreviewed_names = []
@@ -842,7 +842,7 @@ def _find_recorded_keys(record: OwnerRecord, inventory: Inventory, word: str) ->
 def _list_other_keys(record: OwnerRecord, inventory: Inventory, keys: Iterable[str]) -> set[str]:
     """Return the keys that the nodes with these `keys` were given before or after a change of name or address.
 
-    A hostile node keeps both keys of a rename, whichever it claims to have given up (F-196). But a revoked key doesn't
+    A hostile node keeps both keys of a rename, whichever it claims to have given up. But a revoked key doesn't
     lead to the valid key of a node that the file lists, because its former name may be another's by now.
     """
     other_keys = set()
@@ -865,7 +865,7 @@ def _is_key(word: str) -> bool:
 def _find_keys(signing: Signing, word: str) -> Collection[str]:
     """Return the keys that a name, a token's pattern or a key stands for. Raises CommandError if there are none.
 
-    Keys that seem revoked are included, because the nodes that were told may have kept it to themselves (F-118).
+    Keys that seem revoked are included, because the nodes that were told may have kept it to themselves.
     """
     if _is_key(word):
         return [word]

@@ -90,7 +90,7 @@ class Signing:
         record = key.read_record(net)
 
         # Remember the name of each key, even of a revoked one. Perhaps only one node has that revocation, and then
-        # `revoke NAME` must still find the key, in order to tell the others (F-118).
+        # `revoke NAME` must still find the key, in order to tell the others.
         for signed in pooled:
             statement = read_statement(signed)
             if isinstance(statement, Certificate):

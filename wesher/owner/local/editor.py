@@ -2,7 +2,7 @@
 
 tomlkit counts the comment above a section as the end of the previous one. It would put a new key below that comment,
 and delete the comment along with the wrong section, so headers are handled as lines of text. A hostile commit can hide
-such a line in a string, and so turn an edit into another one (F-189). Each method therefore also records what it means.
+such a line in a string, and so turn an edit into another one. Each method therefore also records what it means.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ owners, guests, overlay net and publisher only count once they are in the trust 
 file by its path.
 
 Groups change too often for that, and a plan shows what they open. But they also decide whom `revoke @bob` hits, so the
-entry has the members that the user has reviewed or added, and that command asks about any others (F-210).
+entry has the members that the user has reviewed or added, and that command asks about any others.
 """
 
 from __future__ import annotations

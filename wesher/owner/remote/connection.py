@@ -1,10 +1,10 @@
 """One ssh connection for each host, and one for each jump host, however many nodes are behind it.
 
 Left to itself, ssh would log in to a jump host once for every node, which trips rate limits and repeats every question.
-It also wouldn't pass our options on, so the jump host could fake a prompt (F-190). We therefore log in there ourselves.
+It also wouldn't pass our options on, so the jump host could fake a prompt. We therefore log in there ourselves.
 Any other ProxyCommand is opaque: it runs as it is, and only gets the terminal if the user allows that.
 
-No connection goes to or through a host that the command is locking out, unless the user has agreed (F-230). Even then,
+No connection goes to or through a host that the command is locking out, unless the user has agreed. Even then,
 that host gets nothing but a login with a key, and since it could pose as any host behind it, those must be known.
 """
 
@@ -396,7 +396,7 @@ class Connection:
         if command := self.configuration.get("proxycommand"):
             errors_file = "/dev/tty" if may_ask else self._log
             return [_make_proxy_option(command, errors_file)]
-        if may_ask and not self._may_prompt:  # the overrides may select a jump host, which could fake a prompt (F-193)
+        if may_ask and not self._may_prompt:  # the overrides may select a jump host, which could fake a prompt
             return ["-oProxyCommand=none"]
         return []
 

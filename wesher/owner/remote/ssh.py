@@ -131,7 +131,7 @@ class Host:
         return HostError(*lines)
 
     def lacks_wesher(self) -> bool:
-        """Return whether wesher is certainly missing. An error doesn't count, since a yes may install it (F-119)."""
+        """Return whether wesher is certainly missing. An error doesn't count, since a yes may install it."""
         return self.run(["sh", "-c", f"command -v wesher || exit {_NOT_FOUND}"]).status == _NOT_FOUND
 
     def run(

@@ -98,7 +98,6 @@ def test_a_server_that_accepts_no_connection_is_an_error_after_a_while(path, mon
         get(path, Reply)
 
 
-@pytest.mark.guards("F-34")
 @pytest.mark.parametrize(
     "answer",
     [
@@ -160,7 +159,6 @@ def test_the_client_reads_only_a_limited_answer(path, monkeypatch):
         os.unlink(path)
 
 
-@pytest.mark.guards("F-39")
 def test_an_answer_with_very_many_brackets_is_not_parsed(path):
     """Once, 64 MiB of them took 1.7 GB of memory in the client."""
     with (
@@ -207,7 +205,6 @@ def test_any_invalid_answer_is_an_error_of_one_short_line(path, answer, reason):
 # --- the check before the connection
 
 
-@pytest.mark.guards("F-42")
 def test_a_link_to_another_socket_is_not_followed(tmp_path, path):
     """The agent owns the directory, and the client may be root. Its request must not reach another daemon."""
     with listening(str(tmp_path / "roots.sock"), 5) as another:

@@ -237,7 +237,6 @@ def test_a_hostile_name_cannot_forge_a_finding(name):
     assert all(finding.removeprefix("no tunnel to ").startswith((f"{shown} ", f"{shown}: ")) for finding in found)
 
 
-@pytest.mark.guards("F-64")
 @pytest.mark.parametrize(
     "name",
     [

@@ -28,7 +28,6 @@ HERE = ip_address("127.0.0.1")
 PROBER = EndpointProbe(ProbeSettings((KEY,), HERE, None, 7946, 9, 1420), OwnPort(HERE, 7946, "", ()))
 
 
-@pytest.mark.guards("F-63")
 def test_a_member_that_sends_without_a_pause_cannot_extend_a_probe() -> None:
     """Its datagrams are no answers. The time limit ends the probe, although more of them are waiting."""
     with socket.socket(type=socket.SOCK_DGRAM) as prober, socket.socket(type=socket.SOCK_DGRAM) as member:

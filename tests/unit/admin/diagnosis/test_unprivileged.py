@@ -121,14 +121,12 @@ def test_the_process_has_neither_the_uid_nor_the_capabilities_of_root(monkeypatc
     assert report_from_probe(monkeypatch, directory, script) == "64001 64001 0000000000000000"
 
 
-@pytest.mark.guards("F-59")
 def test_the_process_has_no_terminal(monkeypatch, directory) -> None:
     """Otherwise it could type commands into root's terminal."""
     script = "test $(ps -o sid= -p $$) = $$ && echo its own session"
     assert report_from_probe(monkeypatch, directory, script) == "its own session"
 
 
-@pytest.mark.guards("F-59")
 def test_if_the_agent_has_no_user_the_process_gets_no_key(monkeypatch, directory) -> None:
     """It then runs as `nobody`. Other processes of this user could read its memory."""
     (directory / "task").touch()
@@ -139,7 +137,6 @@ def test_if_the_agent_has_no_user_the_process_gets_no_key(monkeypatch, directory
     assert settings.keys == ()
 
 
-@pytest.mark.guards("F-59")
 def test_other_processes_cannot_read_the_memory_of_the_process() -> None:
     """It forbids this before it reads a key. It also gives up the right to gain privileges from other programs."""
     print_settings = "pickle.load = lambda _: sys.exit(f'{LIBC.prctl(3, 0, 0, 0, 0)} {LIBC.prctl(39, 0, 0, 0, 0)}')"

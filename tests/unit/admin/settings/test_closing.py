@@ -40,7 +40,6 @@ def simulate_login(monkeypatch: pytest.MonkeyPatch, source: Address, local: Addr
     monkeypatch.setattr(planning, "find_untrusted_bridges", lambda _: {})
 
 
-@pytest.mark.guards("F-233")
 @pytest.mark.parametrize(
     ("old", "published", "is_helper_running", "is_kept"),
     [

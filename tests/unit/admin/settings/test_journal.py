@@ -16,7 +16,6 @@ from wesher.launcher.spawn import LaunchError
 HERE = ip_address("127.0.0.1")
 
 
-@pytest.mark.guards("F-151")
 @pytest.mark.parametrize("unit", ["wesher", "wesher.service", "wesher@lab.service", "wesher@wesher-gateway.service"])
 @pytest.mark.parametrize(
     "text",

@@ -82,7 +82,6 @@ def test_only_addresses_with_a_route_are_listed_and_the_nearest_comes_first(
     assert MemberAddresses(Identity("me", ip_address(own).packed, 7946)).list(PUBLIC, metadata, FORMER) == expected
 
 
-@pytest.mark.guards("F-126")
 def test_a_hidden_member_has_no_alternate_address() -> None:
     addresses = MemberAddresses(Identity("me", ip_address("192.168.1.5").packed, 7946))
     assert addresses.list(META.overlay_addr, encode(replace(META, alternate_addr=PUBLIC)), None) == []

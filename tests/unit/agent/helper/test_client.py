@@ -148,7 +148,6 @@ async def test_a_reset_is_not_taken_over_from_the_previous_agent() -> None:
     assert (peer.is_reset, peer.keeps_endpoint) == (False, False)
 
 
-@pytest.mark.guards("F-01")
 @pytest.mark.parametrize("cancelled", [0, 1, 2])
 @in_event_loop
 async def test_each_request_waits_for_the_last_reply_even_if_its_caller_was_cancelled(cancelled: int) -> None:

@@ -65,7 +65,6 @@ async def wait_until_saved(rotation: KeyRotation, disk: Disk) -> None:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.guards("F-52")
 @pytest.mark.parametrize(
     ("phase", "key", "seconds"),
     [(KeyPhase.INSTALLED, SECOND, UNUSED_KEY_LIFETIME_S), (KeyPhase.USED, FIRST, 3600)],
@@ -97,7 +96,6 @@ def test_the_excused_members_must_be_a_list(monkeypatch, excused):
     run_with_rotation(monkeypatch, run)
 
 
-@pytest.mark.guards("F-54")
 def test_a_key_that_arrives_while_a_command_writes_to_the_disk_is_kept(monkeypatch):
     """Another operator has installed it. Without the key, this node could not decrypt later messages."""
 
@@ -117,7 +115,6 @@ def test_a_key_that_arrives_while_a_command_writes_to_the_disk_is_kept(monkeypat
     run_with_rotation(monkeypatch, run)
 
 
-@pytest.mark.guards("F-54")
 def test_a_key_that_arrives_while_a_command_fails_is_kept(monkeypatch):
     """A full disk stops only the command."""
 
@@ -163,7 +160,6 @@ def test_an_invalid_cluster_key_is_refused(monkeypatch, text):
 
 
 @pytest.mark.full
-@pytest.mark.guards("F-55")
 def test_many_changes_of_the_keys_are_announced_slowly(monkeypatch):
     """Each announcement raises the incarnation. If it is too far ahead of the clock, the members ignore this
     node.
@@ -230,7 +226,6 @@ def test_a_new_cluster_key_is_an_event_with_fingerprints_only(monkeypatch):
     run_with_rotation(monkeypatch, run)
 
 
-@pytest.mark.guards("F-81")
 @pytest.mark.parametrize(("is_go", "is_waited_for_always"), [(False, False), (True, True)])
 def test_a_node_encrypts_with_a_new_key_when_all_members_have_it(monkeypatch, is_go, is_waited_for_always):
     """A member may have sent the key to this node alone. A Go node never gets it. An invented member counts only for a

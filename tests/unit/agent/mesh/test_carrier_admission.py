@@ -52,7 +52,6 @@ def test_no_flood_displaces_a_carrier_that_has_got_further(honest: Standing, hos
 INITIATION, WITH_COOKIE = b"\x01" + bytes(147), b"\x01" + b"c" * 147
 
 
-@pytest.mark.guards("F-175")
 @pytest.mark.parametrize("standing", Standing)
 def test_a_flood_of_handshakes_leaves_wireguards_allowance_to_the_others(standing: Standing) -> None:
     limit, flooder = HandshakeLimit(), Carrier(ip_address("44.6.6.6"), standing)
@@ -74,7 +73,6 @@ def test_laptops_in_one_hotel_may_retry_at_the_same_moment() -> None:
     assert all(limit.admit(WITH_COOKIE, Carrier(ip_address("44.0.0.1"), Standing.SILENT), 7.0) for _ in range(3))
 
 
-@pytest.mark.guards("F-175")
 def test_a_member_gets_no_more_handshakes_by_opening_new_carriers() -> None:
     limit = HandshakeLimit()
     carriers = [Carrier(ip_address(f"44.6.6.{number}"), Standing.CONFIRMED, b"one key") for number in range(10)]

@@ -203,7 +203,6 @@ def test_a_member_that_has_answered_once_keeps_its_place():
     assert remembered.seniority() == {}
 
 
-@pytest.mark.guards("F-81")
 def test_each_node_needs_the_key_under_which_it_answered_last():
     """The keys of the nodes known longest come first. Each node counts until it is forgotten."""
     remembered = remembering()

@@ -189,7 +189,6 @@ def test_a_removed_source_is_not_visited():
 
 
 @pytest.mark.guards("T-69")
-@pytest.mark.guards("F-111")
 @pytest.mark.parametrize("lie", ["none", "it has left", "it has moved", "all streams are busy"])
 def test_a_visit_brings_the_revocation_whatever_the_thief_has_said(lie):
     network = Network()

@@ -69,7 +69,6 @@ def read_packet(plain: bytes, receiver: Keys) -> tuple[object, ...]:
 
 @pytest.mark.full
 @pytest.mark.guards("T-62")
-@pytest.mark.guards("F-113")
 @pytest.mark.parametrize("is_waiting", [False, True])
 @pytest.mark.parametrize("move", range(attack.MOVES))
 def test_no_message_in_any_disguise_changes_a_node(is_waiting, move):
@@ -167,7 +166,6 @@ def test_a_strangers_address_request_is_answered_without_telling_the_agent(netwo
     assert [type(event) for event in alpha.events] == [ReportRequested]
 
 
-@pytest.mark.guards("F-114")
 def test_whoever_forwards_a_members_address_request_cannot_answer_the_callback(network, alpha):
     network.outsider = lambda _: encode(Ack(0))
     network.ask(alpha, request := B.seal(encode(make_view_query(AddressRequest(A.at.ip, "bravo"))), A))
@@ -412,7 +410,6 @@ def test_the_longest_change_of_address_fits_one_packet():
     assert size <= UDP_BUFFER_SIZE
 
 
-@pytest.mark.guards("F-123")
 def test_a_member_cannot_ban_another_for_good_while_the_clock_is_unset(network):
     alpha = network.start(A)
     alpha.node.set_wall_clock(0, network.now)
@@ -424,7 +421,6 @@ def test_a_member_cannot_ban_another_for_good_while_the_clock_is_unset(network):
         assert alpha.others == others
 
 
-@pytest.mark.guards("F-221")
 @pytest.mark.parametrize("is_sealed", [True, False])
 def test_rules_count_only_in_an_envelope_even_for_a_name_that_needs_no_approval(network, is_sealed):
     alpha = network.start(A, unsigned=("bravo",))

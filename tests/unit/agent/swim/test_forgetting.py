@@ -211,7 +211,6 @@ def test_a_forget_message_without_room_in_the_store_is_applied_but_not_passed_on
     assert take_broadcasts(node) == []
 
 
-@pytest.mark.guards("F-65")
 def test_in_a_flood_of_forget_messages_only_the_stored_ones_wait_to_be_gossiped():
     """Each message is later than the one before, so it displaces another one.
 

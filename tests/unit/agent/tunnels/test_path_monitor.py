@@ -27,7 +27,6 @@ def make_relay(name: str) -> Member:
     return member(name, meta=metadata(name, claim=AddressClaim(0, 1, RELAY_FLAG)))
 
 
-@pytest.mark.guards("F-96")
 def test_a_hidden_member_is_no_relay() -> None:
     """The helper would refuse it, and the tunnel would have to wait for the next relay."""
     assert Client(bytes(32), "a-liar").choose_relay() == "r1"

@@ -110,7 +110,6 @@ def test_a_token_of_a_newer_version_is_refused():
         decode_token(TOKEN.replace("wesher1_", "wesher2_"))
 
 
-@pytest.mark.guards("F-74")
 @pytest.mark.parametrize(
     ("field", "value"),
     [

@@ -33,7 +33,6 @@ print(sorted(int(fd) for fd in os.listdir("/proc/self/fd") if int(fd) >= 200))
 """
 
 
-@pytest.mark.guards("F-07")
 def test_descriptors_above_a_lowered_limit_are_closed_too() -> None:
     """The limit is only for new descriptors. Open ones may have higher numbers."""
     assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 300
@@ -41,7 +40,6 @@ def test_descriptors_above_a_lowered_limit_are_closed_too() -> None:
     assert "[]\n" == done.stdout
 
 
-@pytest.mark.guards("F-08")
 @pytest.mark.parametrize("number", [0, -1, MAX_ID + 1])
 def test_an_identity_with_root_or_an_invalid_number_is_refused(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """For the kernel, the number after the highest one means that the uid does not change."""

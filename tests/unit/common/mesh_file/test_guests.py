@@ -56,7 +56,6 @@ def test_an_expiry_is_the_same_moment_in_every_time_zone(expires: str) -> None:
     assert [entry.expires_at for entry in guests.values()] == [None, 1_800_000_000]
 
 
-@pytest.mark.guards("F-234")
 def test_a_guests_name_hides_no_node_from_an_assertion() -> None:
     text = f'{FILE}["@mixed"]\nmembers = ["db1", "anna-mac"]\nmust-deny = ["bob*"]\n'
     with pytest.raises(ValueError, match="anna-mac"):

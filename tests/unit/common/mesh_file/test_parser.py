@@ -129,7 +129,6 @@ def test_an_assertion_covers_a_narrower_section_whose_nodes_are_not_listed(secti
         parse_mesh_file((text + section).encode())
 
 
-@pytest.mark.guards("F-206")
 @pytest.mark.parametrize(
     "text",
     [

@@ -76,7 +76,6 @@ def test_a_readers_lock_neither_revives_a_stale_file_nor_blocks_the_next_helper(
         assert find_helper("wg0") is not None
 
 
-@pytest.mark.guards("F-110")
 @pytest.mark.parametrize("mode", [0o775, 0o757, 0o1777])
 def test_a_directory_that_others_can_write_is_not_trusted(start: Start, directory: Path, mode: int) -> None:
     start({}, "/etc/hosts.mesh")
@@ -85,7 +84,6 @@ def test_a_directory_that_others_can_write_is_not_trusted(start: Start, director
 
 
 @pytest.mark.root
-@pytest.mark.guards("F-110")
 def test_on_a_shared_volume_another_users_directory_is_not_trusted(start: Start, directory: Path) -> None:
     start({})
     os.chown(directory, 61009, 61009)

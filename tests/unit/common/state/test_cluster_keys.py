@@ -294,7 +294,6 @@ def test_the_younger_of_two_unused_keys_stays():
 NEEDED = [fingerprint(SECOND), fingerprint(FIRST)]
 
 
-@pytest.mark.guards("F-81")
 @pytest.mark.parametrize("phase", KeyPhase)
 def test_invented_keys_do_not_replace_the_keys_that_members_need(phase):
     """A member sends other keys to each node. Afterwards the nodes still have a key in common."""
@@ -312,7 +311,6 @@ def test_the_keys_of_the_members_known_longest_are_the_last_to_go():
     assert [key.key for key in keys.held] == [OTHERS[-1], FIRST, SECOND, THIRD, *OTHERS[:-1]]
 
 
-@pytest.mark.guards("F-81")
 def test_a_key_that_a_member_needs_is_kept_for_another_minute():
     """The member may have no newer key. When it has one, or is forgotten, the others may still need the minute."""
     keys = advance_time(rotated(), 2 * DAY, NEEDED)
@@ -328,7 +326,6 @@ def test_no_member_needs_a_key_that_was_never_used():
     assert advance_time(keys, DAY, NEEDED).raw_keys == (FIRST,)
 
 
-@pytest.mark.guards("F-81")
 def test_a_dropped_key_comes_back_if_it_is_the_highest():
     """A member still had it, and got a record with a new epoch. This member encrypts with it from now on."""
     keys = advance_time(rotated(), DAY)

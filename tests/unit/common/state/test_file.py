@@ -139,7 +139,6 @@ def test_a_backup_that_stops_at_any_byte_keeps_the_original_file(path, former):
     assert (path.read_bytes(), Path(f"{path}.old-1").read_bytes()) == (render_state(NEW), former)
 
 
-@pytest.mark.guards("F-57")
 def test_a_replaced_key_is_in_no_backup(path):
     """The state file has the replaced key until its grace is over. After that, no file may have it. If a key would be
     lost without a rotation, the file is copied."""
@@ -411,7 +410,7 @@ def test_a_file_with_content_that_would_be_lost_is_copied_once(path, former):
     assert sorted(os.listdir(path.parent)) == [path.name, f"{path.name}.old-1"]
 
 
-@pytest.mark.guards("F-35", "T-35")
+@pytest.mark.guards("T-35")
 @pytest.mark.parametrize("size", [MAX_STATE_FILE_BYTES + 1, 1 << 40])
 def test_a_file_that_is_too_large_for_a_state_is_neither_copied_nor_overwritten(path, size):
     """A sparse file can have a size of one TiB. Its copy would fill the disk."""

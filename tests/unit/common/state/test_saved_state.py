@@ -378,7 +378,6 @@ def test_sixteen_mebibytes_are_read_and_one_byte_more_is_refused() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.guards("F-46")
 @pytest.mark.parametrize("piece", [b"[],", b"{},", b'"":1,', b'[[[["",0]]]],'])
 def test_a_file_with_too_many_json_values_is_not_parsed(piece: bytes) -> None:
     """An attacker in the agent may leave such a file of 16 MiB. To parse it, the next start and root's `wesher check`
@@ -534,7 +533,6 @@ def test_mutated_files_raise_only_state_error_and_never_quote_the_key(data: byte
         assert parse_state(render_state(outcome)) == outcome
 
 
-@pytest.mark.guards("F-43")
 def test_the_number_of_nodes_that_are_read_is_limited() -> None:
     """An attacker in the agent may leave a file with hundreds of thousands of nodes, and this node would try to join
     each of them."""
@@ -627,7 +625,6 @@ def test_if_another_cluster_key_is_in_the_file_only_this_key_is_used() -> None:
     assert state.remark is not None
 
 
-@pytest.mark.guards("F-56")
 @pytest.mark.parametrize(
     ("where", "member", "value"),
     [

@@ -45,7 +45,7 @@ def make_stream(plain: bytes) -> bytes:
 
 
 @pytest.mark.full
-@pytest.mark.guards("F-18", "T-52")
+@pytest.mark.guards("T-52")
 @pytest.mark.parametrize("bomb", PACKETS)
 def test_a_datagram_stays_within_its_limits_for_memory_and_work(bomb):
     """The work depends on the number of bytes and parts. Decompressed bytes count too."""

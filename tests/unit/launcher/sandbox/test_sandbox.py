@@ -135,7 +135,6 @@ def test_off_gives_up_the_privileges_and_does_nothing_else() -> None:
     assert output == f"{inherited} 1 0000000000000000 sandbox off: neither seccomp nor landlock restricts this process"
 
 
-@pytest.mark.guards("F-23")
 def test_no_program_is_started_to_find_a_library() -> None:
     """ctypes.util.find_library would start ldconfig or gcc, as root."""
     output = run_in_child(

@@ -195,7 +195,7 @@ def test_all_threads_are_restricted() -> None:
     assert output.strip() == "SIGSYS"
 
 
-@pytest.mark.guards("F-38", "T-31")
+@pytest.mark.guards("T-31")
 @pytest.mark.parametrize(
     ("call", "arguments"), [("sendto", "fd, b'x', 1, {}, 0, 0"), ("sendmsg", "fd, 0, {}"), ("sendmmsg", "fd, 0, 0, {}")]
 )
@@ -211,7 +211,7 @@ def test_no_connection_can_be_opened_by_sending_data(call: str, arguments: str) 
     assert "SIGSYS" == run_in_child(code.replace("{}", "socket.MSG_FASTOPEN | socket.MSG_DONTWAIT")).strip()
 
 
-@pytest.mark.guards("F-45", "T-32")
+@pytest.mark.guards("T-32")
 def test_the_agent_cannot_make_a_socket_listen() -> None:
     """Without a bind, the kernel would choose a port, and landlock would not see it. But asyncio calls listen() for
     sockets that already listen, so the call must seem to succeed."""
@@ -224,7 +224,6 @@ def test_the_agent_cannot_make_a_socket_listen() -> None:
     assert "0 0" == run_in_child(code).strip()
 
 
-@pytest.mark.guards("F-34")
 def test_the_agent_cannot_shorten_the_queue_of_its_listeners() -> None:
     """Clients of the control socket would have to wait. Root may be one of them."""
     code = """

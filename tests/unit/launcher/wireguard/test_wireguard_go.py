@@ -81,7 +81,6 @@ def test_wg_show_during_the_start_does_not_remove_the_socket(tmp_path: Path, mon
             assert accepted.recv(9) == b"here"
 
 
-@pytest.mark.guards("F-72")
 def test_a_strict_sandbox_without_seccomp_prevents_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise wireguard-go would run with CAP_NET_ADMIN and without a filter."""
     monkeypatch.setattr(launch, "_reset_process_state", lambda: None)

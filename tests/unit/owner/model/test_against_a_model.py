@@ -681,7 +681,6 @@ def _is_shown(gain: Right, guest: str, plan: str) -> bool:
     return False
 
 
-@pytest.mark.guards("F-233", "F-234", "F-235", "F-236", "F-237")
 @pytest.mark.parametrize("count", [80, pytest.param(600, marks=[pytest.mark.nightly, pytest.mark.timeout(3600)])])
 def test_the_promises_hold_in_random_histories(
     desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int

@@ -393,7 +393,6 @@ def test_a_stream_ping_ends_with_its_probe():
     assert CloseStream(dialled.stream) in node.drain_actions()
 
 
-@pytest.mark.guards("F-81")
 def test_an_answer_shows_that_the_member_has_the_key_of_the_ping():
     """A late ack can come from a relay that lies. After a change of the key, the ping had the former one."""
     node = make_node_with("b", "c")
