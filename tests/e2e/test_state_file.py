@@ -345,8 +345,8 @@ def test_a_state_file_of_a_newer_version_is_used_and_copied_once(node: Node) -> 
 
     assert cluster_key(node) == KEY_TEXT
     assert said(daemon, node) == [
-        "state file …/wgoverlay.json: ignoring a part that this version does not recognize; the previous file was "
-        "backed up to …/wgoverlay.json.old-1"
+        "state file …/wgoverlay.json: it was written by a later version of wesher, and this one only uses the parts "
+        "that it knows; the previous file was backed up to …/wgoverlay.json.old-1"
     ]
     assert node.read(f"{FILE}.old-1") == newer_text
     stop(daemon)

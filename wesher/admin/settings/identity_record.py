@@ -15,6 +15,8 @@ from typing import NamedTuple, Self
 
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.host.files import sync_directory, write_file
+from wesher.common.output.messages import CommandError
+from wesher.common.parsing.formats import LaterFormat, StoredFile
 from wesher.launcher.node_name import act_as_owner, record_name
 
 
@@ -41,12 +43,19 @@ class IdentityRecord(NamedTuple):
 
     @classmethod
     def load(cls, file: SettingsFile) -> Self | None:
+        """Return the record of an unfinished change, if there is one. Raises CommandError if it has a later format."""
+        path = _locate(file)
         try:
-            with open(_locate(file), "rb") as stream:
-                old, new, *other_fields = json.load(stream)
+            with open(path, "rb") as stream:
+                fields = json.load(stream)
+            StoredFile.IDENTITY_CHANGE.check_json(path, fields)
         except FileNotFoundError:
             return None
-        return cls(Identity(*old), Identity(*new), *other_fields)
+        except LaterFormat as error:
+            raise CommandError(str(error)) from None
+
+        old, new, runtime_dir, key_dir, interface, *_later_fields = fields
+        return cls(Identity(*old[:3]), Identity(*new[:3]), runtime_dir, key_dir, interface)
 
     def save(self, file: SettingsFile) -> None:
         write_file(_locate(file), json.dumps(self).encode("ascii"))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from errno import EFBIG, EINVAL
@@ -40,6 +41,7 @@ class StateFile:
         self.write_error: int | None = None  # the errno of the last save; None if it succeeded
         self._key_on_disk: bytes | None = None  # None if there is none, or if it is unknown
         self._has_unread_content = False
+        self._additions: Mapping[str, object] = {}  # see SavedState
         self._last_content: bytes | None = None
         self._unreported_backup: str | None = None  # a backup whose path `save` has yet to return
 
@@ -56,6 +58,7 @@ class StateFile:
 
         self._key_on_disk = state.cluster_key
         self._has_unread_content = state.remark is not None
+        self._additions = state.additions
         return state
 
     def _load_legacy_file(self) -> SavedState | None:
@@ -80,11 +83,14 @@ class StateFile:
         Return the backup's path, or None if there is no new backup. If the write fails after the backup, the next
         successful call returns that path.
         """
-        content = render_state(state)
+        would_lose_key = self._key_on_disk is not None and self._key_on_disk not in _list_cluster_keys(state)
+        if would_lose_key:  # the node is moving to another mesh, so what a later release has added goes into the backup
+            self._additions = {}
+
+        content = render_state(replace(state, additions=self._additions))
         if content == self._last_content and self.write_error is None:
             return None
 
-        would_lose_key = self._key_on_disk is not None and self._key_on_disk not in _list_cluster_keys(state)
         try:
             if self._has_unread_content or would_lose_key:
                 self._unreported_backup = self.back_up()

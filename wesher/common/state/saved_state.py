@@ -7,7 +7,8 @@ type discards the whole file, cluster key included.
 
 Parsing is as lenient as possible, because losing the cluster key would strand the node:
 
-- An invalid node entry is skipped, and so are fields that a newer version has added.
+- An invalid node entry is skipped. Members that a later release has added to `Wesher` are kept as they are, and any
+  other unknown field is skipped.
 - The cluster key has a line of its own, so it can be recovered from a truncated or partly overwritten file. `remark`
   then says that the file holds more than was read.
 - An unrecoverable cluster key is an error, because starting without it would silently create a new mesh.
@@ -21,7 +22,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -31,6 +32,7 @@ from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar, cast
 from wesher.common.caches import cache_per_node
 from wesher.common.metadata.node import FINGERPRINT_SIZE, MetaFormat, is_valid_attempt
 from wesher.common.parsing.bounded_json import check_limits
+from wesher.common.parsing.formats import StoredFile
 from wesher.common.state.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.common.wire.endpoint import Endpoint, make_endpoint
 from wesher.common.wire.extensions import KeyPhase, SignedStatement
@@ -41,7 +43,7 @@ MAX_NODES = 8192  # entries that are read: a node has 8001 members at most
 _MAX_KEYS = 100  # held and dropped together; a longer ring counts as invalid
 _U32_MAX = 0xFFFF_FFFF
 
-_VERSION = 1  # of the object `Wesher`; increment it for any change that a released reader would misread
+_EXTENSION_MEMBERS = frozenset({"version", "own", "metaform", "keys", "droppedkeys", "ended", "statements", "doors"})
 _GO_ONLY_FIELDS = frozenset({"overlayaddr", "pubkey"})  # fields of a node that gossip announces again
 
 _KEY_LINE = re.compile(rb'^[ \t]*"(?i:ClusterKey)":[ \t]*"([A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=)"', re.MULTILINE)
@@ -49,6 +51,7 @@ _KEY_LINE = re.compile(rb'^[ \t]*"(?i:ClusterKey)":[ \t]*"([A-Za-z0-9+/]{42}[AEI
 bits. A partial key lacks the padding. Text inside another field can't match, as JSON escapes newlines and quotes."""
 
 _PARTLY_KNOWN_REMARK = "ignoring a part that this version does not recognize"
+_LATER_FORMAT_REMARK = "it was written by a later version of wesher, and this one only uses the parts that it knows"
 
 _read_address = cache_per_node(ip_address)  # every membership change reads all the addresses
 
@@ -162,6 +165,7 @@ class SavedState:
                           swim/ended_incarnations.py
     statements            the owners' statements and this node's certificates (admission/statements.py), not checked yet
     revocation_sources    see mesh/revocation_sources.py
+    additions             the members that a later release has added to the object `Wesher`, by their names
     remark                a warning to log if the file held more data than this object, or else None. Such a file must
                           not be overwritten without a backup
     """
@@ -174,6 +178,7 @@ class SavedState:
     ended_incarnations: tuple[tuple[str, int], ...] = ()
     statements: tuple[SignedStatement, ...] = ()
     revocation_sources: tuple[RevocationSource, ...] = ()
+    additions: Mapping[str, object] = field(default_factory=dict, compare=False, repr=False)
     remark: str | None = field(default=None, compare=False)  # never written
 
     def __post_init__(self) -> None:
@@ -207,7 +212,7 @@ def render_state(state: SavedState) -> bytes:
 
 def _render_extension(state: SavedState) -> dict[str, object]:
     """Return the file's object `Wesher`, which holds what the Go wesher doesn't know. Empty parts are left out."""
-    extension: dict[str, object] = {"Version": _VERSION}
+    extension: dict[str, object] = {"Version": StoredFile.STATE.version}
     if state.local_node is not None:
         extension["Own"] = _render_local_node(state.local_node)
     if state.meta_format is not None:
@@ -226,7 +231,7 @@ def _render_extension(state: SavedState) -> dict[str, object]:
         extension["Statements"] = [_encode_base64(bytes(signed)) for signed in state.statements]
     if state.revocation_sources:
         extension["Doors"] = [_render_revocation_source(source) for source in state.revocation_sources]
-    return extension
+    return {**extension, **state.additions}
 
 
 def _has_rotation_data(keys: ClusterKeys) -> bool:
@@ -314,6 +319,13 @@ def parse_state(data: bytes) -> SavedState:
     key = _parse_cluster_key(file.pop("clusterkey", None))
     state = _build_state(key, file)
 
+    extension = file.get("wesher")
+    if isinstance(extension, dict):
+        if StoredFile.STATE.is_later(extension.get("version")):
+            return replace(state, remark=_LATER_FORMAT_REMARK)
+        if extension.keys() - _EXTENSION_MEMBERS:
+            state = replace(state, additions=_find_additions(data))
+
     # To detect whether anything was skipped, render the state again and compare the result with the file.
     written_back = json.loads(render_state(state), object_pairs_hook=_casefold_names)
     if _has_all_data(written_back, file):
@@ -339,6 +351,17 @@ def _build_state(cluster_key: bytes | None, file: dict[str, _Json]) -> SavedStat
         statements=_parse_list(extension.get("statements"), _parse_statement),
         revocation_sources=_parse_list(extension.get("doors"), _parse_revocation_source),
     )
+
+
+def _find_additions(data: bytes) -> dict[str, object]:
+    """Return the unknown members of the object `Wesher` in a valid file, with their names in the original case."""
+    try:
+        extension = json.loads(data.decode("utf-8", "surrogateescape"))["Wesher"]
+        additions = {name: value for name, value in extension.items() if name.casefold() not in _EXTENSION_MEMBERS}
+        json.dumps(additions, allow_nan=False)  # 1e999 would be written back as Infinity, which isn't JSON
+    except (AttributeError, KeyError, ValueError):  # no release has written that
+        return {}
+    return additions
 
 
 def _recover_cluster_key(data: bytes) -> bytes | None:

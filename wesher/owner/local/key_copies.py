@@ -22,6 +22,7 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.host.files import write_file
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.output.messages import CommandError
+from wesher.common.parsing.formats import LaterFormat, StoredFile
 from wesher.owner.local.key import OwnerKey
 
 _COPY_BYTES: Final = SecretBox.NONCE_SIZE + SecretBox.MACBYTES + 32
@@ -50,7 +51,7 @@ class KeyCopies:
     def has(self, public_key: bytes) -> bool:
         """Return whether there is a copy. This takes no passphrase."""
         try:
-            return os.path.getsize(self._find_path(public_key)) == _COPY_BYTES
+            return os.path.getsize(self._find_path(public_key)) >= _COPY_BYTES  # a later format is longer
         except OSError:
             return False
 
@@ -78,10 +79,14 @@ class KeyCopies:
     def open(self, public_key: bytes) -> bytes:
         """Return the private key in a copy. Raises CommandError if the copy can't be read or decrypted."""
         path = self._find_path(public_key)
-        secret = self.owner.derive_secret(self._make_label(public_key))
         try:
             with open(path, "rb") as file:
-                return SecretBox(secret).decrypt(file.read(_COPY_BYTES))
+                content = file.read(_COPY_BYTES)
+            StoredFile.GUEST_KEY_COPY.check_text(path, content.decode("latin-1"))
+            secret = self.owner.derive_secret(self._make_label(public_key))
+            return SecretBox(secret).decrypt(content)
+        except LaterFormat as error:
+            raise CommandError(str(error)) from None
         except OSError as error:
             raise CommandError(f"cannot read {path}: {error.strerror}") from None
         except CryptoError:

@@ -7,6 +7,9 @@ file by its path.
 
 Groups change too often for that, and a plan shows what they open. But they also decide whom `revoke @bob` hits, so the
 entry has the members that the user has reviewed or added, and that command asks about any others.
+
+Each entry has a format version of its own (parsing/formats.py). One of format 1 has no `guest-keys` and no expiry for
+its guests, and becomes format 2 when it is next saved.
 """
 
 from __future__ import annotations
@@ -14,9 +17,10 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, ip_network
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.expiry import describe_term, is_extended
@@ -25,8 +29,13 @@ from wesher.common.host.files import read_text, write_file
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint, matches
 from wesher.common.output.messages import CommandError
+from wesher.common.parsing.formats import LaterFormat, StoredFile
 
 _T = TypeVar("_T")
+
+_MAX_FIELDS: Final = {"logins": 4, "guest-nets": 2, "guests": 6}
+"""The length of the lists in these parts of an entry. Any further field is part of what the user has reviewed, so it
+can't be ignored."""
 
 
 class Difference(NamedTuple):
@@ -39,7 +48,10 @@ class Difference(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TrustFile:
-    """The entry for one `mesh_file` in the trust file at `path`. The methods raise CommandError if it is damaged."""
+    """The entry for one `mesh_file` in the trust file at `path`.
+
+    The methods raise CommandError if it is damaged, or has a later format.
+    """
 
     path: str
     mesh_file: str  # its absolute path
@@ -54,44 +66,65 @@ class TrustFile:
         return [self._parse(entry) for entry in self._read_all().values()]
 
     def save(self, inventory: Inventory) -> None:
-        """Trust `inventory` in place of what was trusted of the mesh file before."""
-        entry = _format_entry(inventory)
-        os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
+        """Trust `inventory` in place of what was trusted of the mesh file before. Members that a later release has
+        added to the entry stay."""
         entries = self._read_all()
-        entries[self.mesh_file] = entry
+        if self.mesh_file in entries:
+            self._parse(entries[self.mesh_file])  # an entry that we can't read must not be overwritten
+        entries[self.mesh_file] = entries.get(self.mesh_file, {}) | _format_entry(inventory)
+
+        os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
         write_file(self.path, json.dumps(entries, indent=1).encode("ascii"))
 
     def _read_all(self) -> dict[str, Any]:
-        try:
-            return dict(json.loads(read_text(self.path) or "{}"))
-        except (ValueError, TypeError):
-            raise self._make_damage_error() from None
+        with self._explaining_errors():
+            entries = dict(json.loads(read_text(self.path) or "{}"))
+            StoredFile.TRUST.check_json(self.path, entries)
+            return entries
 
     def _parse(self, entry: dict[str, Any]) -> Inventory:
-        try:
+        with self._explaining_errors():
+            StoredFile.TRUST.check_json(self.path, entry)
+            for part, max_fields in _MAX_FIELDS.items():
+                if any(isinstance(fields, list) and len(fields) > max_fields for fields in entry[part].values()):
+                    raise LaterFormat(self.path)
             return _parse_entry(entry)
-        except (AttributeError, KeyError, TypeError, ValueError):
-            raise self._make_damage_error() from None
 
-    def _make_damage_error(self) -> CommandError:
-        return CommandError(f"{self.path} is damaged; delete it, and run: wesher-owner trust")
+    @contextmanager
+    def _explaining_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except LaterFormat as error:
+            raise CommandError(str(error)) from None
+        except (AttributeError, KeyError, TypeError, ValueError):
+            raise CommandError(f"{self.path} is damaged; delete it, and run: wesher-owner trust") from None
 
 
 def _format_entry(inventory: Inventory) -> dict[str, Any]:
-    """Return the trust file's entry for an inventory, ready for JSON. A login or a guest is a list of its fields."""
-    guests = {name: _format_guest(guest) for name, guest in inventory.guests.items()}
+    """Return the trust file's entry for an inventory, ready for JSON."""
+    logins: dict[str, object] = dict.fromkeys(inventory.nodes)
+    for name, login in inventory.nodes.items():
+        if login is not None:
+            logins[name] = [login.destination, login.wrapper, login.needs_root, login.instance]
+
     guest_nets = {}
     guest_keys = {}
     for name, served in inventory.guest_nets.items():
-        guest_nets[name] = (str(served.net), served.endpoint)
+        guest_nets[name] = [str(served.net), [served.endpoint.host, served.endpoint.port]]
         if served.key:
             guest_keys[name] = encode_key(served.key)
 
+    guests = {}
+    for name, guest in inventory.guests.items():
+        public_key = encode_key(guest.public_key)
+        guests[name] = [guest.via, public_key, str(guest.address), guest.has_names, guest.has_exit, guest.expires_at]
+
     return {
+        "format": StoredFile.TRUST.version,
         "overlay-net": str(inventory.net) if inventory.net else None,
         "owners": [owner.line for owner in inventory.owners],
         "publisher": inventory.publisher,
-        "logins": inventory.nodes,
+        "logins": logins,
         "groups": inventory.groups,
         "guest-nets": guest_nets,
         "guest-keys": guest_keys,
@@ -99,46 +132,32 @@ def _format_entry(inventory: Inventory) -> dict[str, Any]:
     }
 
 
-def _format_guest(guest: GuestEntry) -> list[object]:
-    via, public_key, address, *plain_fields = guest
-    return [via, encode_key(public_key), str(address), *plain_fields]
-
-
 def _parse_entry(entry: dict[str, Any]) -> Inventory:
-    """Undo `_format_entry`. Raises one of several built-in errors if the entry has another form."""
-    net = ip_network(entry["overlay-net"]) if entry["overlay-net"] else None
-    owners = [OwnerEntry.parse(line) for line in entry["owners"]]
-    nodes = {name: _parse_login(fields) for name, fields in entry["logins"].items()}
-    guests = {name: _parse_guest(fields) for name, fields in entry["guests"].items()}
+    """Undo `_format_entry`, or read an entry of format 1. Raises one of several built-in errors for any other form."""
+    nodes: dict[str, Login | None] = dict.fromkeys(entry["logins"])
+    for name, fields in entry["logins"].items():
+        if fields:
+            destination, wrapper, needs_root, instance = fields
+            nodes[name] = Login(destination, tuple(wrapper), needs_root, instance)
+
+    guest_keys = {name: parse_public_key(key) for name, key in entry.get("guest-keys", {}).items()}
+    guest_nets = {}
+    for name, (net, (host, port)) in entry["guest-nets"].items():
+        guest_nets[name] = GuestNet(IPv4Network(net), Contact(host, port), guest_keys.get(name))
+
+    guests = {}
+    for name, (via, public_key, address, has_names, has_exit, *expiry) in entry["guests"].items():
+        guests[name] = GuestEntry(via, parse_public_key(public_key), IPv4Address(address), has_names, has_exit, *expiry)
+
     return Inventory(
-        net=net,
-        owners=owners,
+        net=ip_network(entry["overlay-net"]) if entry["overlay-net"] else None,
+        owners=[OwnerEntry.parse(line) for line in entry["owners"]],
         publisher=entry["publisher"],
         groups=entry["groups"],
         nodes=nodes,
-        guest_nets=_parse_guest_nets(entry),
+        guest_nets=guest_nets,
         guests=guests,
     )
-
-
-def _parse_guest_nets(entry: dict[str, Any]) -> dict[str, GuestNet]:
-    guest_keys = {name: parse_public_key(key) for name, key in entry["guest-keys"].items()}
-    guest_nets = {}
-    for name, (net, endpoint) in entry["guest-nets"].items():
-        guest_nets[name] = GuestNet(IPv4Network(net), Contact(*endpoint), guest_keys.get(name))
-    return guest_nets
-
-
-def _parse_login(fields: list[Any] | None) -> Login | None:
-    if not fields:
-        return None
-    destination, wrapper, *plain_fields = fields
-    return Login(destination, tuple(wrapper), *plain_fields)
-
-
-def _parse_guest(fields: list[Any]) -> GuestEntry:
-    via, public_key, address, *plain_fields = fields
-    return GuestEntry(via, parse_public_key(public_key), IPv4Address(address), *plain_fields)
 
 
 def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]:

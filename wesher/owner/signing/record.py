@@ -25,6 +25,8 @@ from typing import Final
 
 from privhelper.addressing import Address, Network
 from wesher.common.host.files import read_text
+from wesher.common.output.messages import CommandError
+from wesher.common.parsing.formats import LaterFormat, StoredFile
 
 OWNER_KEY_IN_HOME: Final = ".ssh/wesher.d/owner"
 """Desktop keyrings offer every key pair in ~/.ssh itself through their ssh agent, unasked. Any server that the owner
@@ -97,8 +99,15 @@ def parse_record(text: str, net: Network) -> OwnerRecord:
 
 
 def read_record(key_path: str, net: Network) -> OwnerRecord:
-    """Return the record next to a key, which is empty if there is none. Raises OSError."""
-    return parse_record(read_text(f"{key_path}.signed"), net)
+    """Return the record next to a key, which is empty if there is none. Raises OSError, or CommandError if it has a
+    later format."""
+    path = f"{key_path}.signed"
+    text = read_text(path)
+    try:
+        StoredFile.OWNER_RECORD.check_text(path, text)
+    except LaterFormat as error:
+        raise CommandError(str(error)) from None
+    return parse_record(text, net)
 
 
 def add_to_record(key_path: str, net: Network, lines: Iterable[str]) -> None:

@@ -232,9 +232,8 @@ def test_an_unknown_metadata_form_is_ignored(form: object) -> None:
 @pytest.mark.parametrize(
     "fields",
     [
-        pytest.param({"Wesher": {"Version": 2}}, id="a higher version"),
         pytest.param({"Wesher": {"Version": "1b"}}, id="a version that is no number"),
-        pytest.param({"Wesher": {"Version": 1, "RetiredKeys": ["a"]}}, id="an unknown field of Wesher"),
+        pytest.param({"wesher": {"Version": 1, "RetiredKeys": ["a"]}}, id="an unknown field that no release wrote"),
         pytest.param({"Wesher": {"Version": 1, "MetaForm": "0.4"}}, id="an unknown metadata form"),
         pytest.param({"Wesher": {"Own": OWN_MEMBERS | {"Until": 5}}}, id="an unknown field of the claim"),
         pytest.param({"Wesher": {"Own": OWN_MEMBERS | {"Attempt": 16}}}, id="an impossible attempt"),
