@@ -12,12 +12,14 @@ from typing import Final
 from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.host.files import read_text
 from wesher.common.parsing.bounded_json import parse_json, to_json
+from wesher.common.parsing.formats import StoredFile
 
 EXIT_FILTER_FILE: Final = "/etc/wireguard/wesher-guests.exit-filter"
 
 
 def read_exit_filter() -> ExitFilter | None:
-    """Return the saved filter, which is empty if there is none, or None if its file is damaged or unreadable."""
+    """Return the saved filter, which is empty if there is none, or None if its file is damaged or unreadable, or has
+    a later format."""
     try:
         text = read_text(EXIT_FILTER_FILE)
         return parse_exit_filter(text) if os.path.lexists(EXIT_FILTER_FILE) else ExitFilter()
@@ -26,9 +28,12 @@ def read_exit_filter() -> ExitFilter | None:
 
 
 def format_exit_filter(exit_filter: ExitFilter) -> str:
-    return json.dumps(to_json(exit_filter))
+    return json.dumps({"format": StoredFile.EXIT_FILTER.version, **to_json(exit_filter)})
 
 
 def parse_exit_filter(text: str) -> ExitFilter:
-    """Undo `format_exit_filter`, and check every value. Raises ValueError if the text is damaged."""
-    return parse_json(text.encode("ascii"), ExitFilter)
+    """Undo `format_exit_filter`, and check every value. Raises ValueError if the text is damaged or has a later
+    format."""
+    exit_filter = parse_json(text.encode("ascii"), ExitFilter)
+    StoredFile.EXIT_FILTER.check_json(EXIT_FILTER_FILE, json.loads(text))
+    return exit_filter

@@ -32,6 +32,7 @@ from privhelper.rules import matches_name
 from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_MTU_BYTES
 from wesher.common.config.options import GUESTS_FILE
+from wesher.common.parsing.formats import StoredFile
 
 _MAX_CANDIDATES: Final = 4096
 """How many free addresses a new guest's is drawn from. An IPv6 network has too many to list."""
@@ -97,7 +98,8 @@ def make_file(link: GuestsLink, hook: str = "") -> str:
 
 
 def read_link(text: str) -> GuestsLink:
-    """Parse the [Interface] section. Raises ValueError if it is damaged."""
+    """Parse the [Interface] section. Raises ValueError if it is damaged, or the file has a later format."""
+    StoredFile.GUESTS.check_text(GUESTS_FILE, text)
     settings: dict[str, str] = {}
     for section in _SECTION_START.split(text):
         if section.lstrip().lower().startswith("[interface]"):
@@ -140,10 +142,12 @@ def read_port(text: str) -> int:
 
 
 def read_guests(text: str) -> list[Guest]:
-    """Parse the [Peer] sections. Raises ValueError if an address or a network is invalid.
+    """Parse the [Peer] sections. Raises ValueError if an address or a network is invalid, or the file has a later
+    format.
 
     A peer that was added by hand without the comments is named by its public key, and may reach nothing.
     """
+    StoredFile.GUESTS.check_text(GUESTS_FILE, text)
     return [guest for _, guest in _split_sections(text) if guest is not None]
 
 

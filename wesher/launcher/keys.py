@@ -42,8 +42,9 @@ from wesher.launcher.spawn import LaunchError
 
 _MAX_REVOKED_BYTES: Final = 8 << 20  # 43,000 keys, more than any owner will revoke
 
-_REVOCATION: Final = re.compile(rb"([0-9a-f]{64}) ([0-9a-f]{128})$", re.MULTILINE)
-"""A whole line, or the end of one that starts with the remains of a failed write."""
+_REVOCATION: Final = re.compile(rb"([0-9a-f]{64}) (?=([0-9a-f]{128})(?: |$))", re.MULTILINE)
+"""A key and its signature. They may follow the remains of a failed write, and a later release may add fields after
+them. Matches can overlap, so that those remains never swallow the key."""
 
 
 class BadKeyFile(UserError):
@@ -158,9 +159,11 @@ def _explain_open_error(error: OSError, path: str, helper: Credentials) -> str:
 
 
 def _parse_private_key(text: bytes) -> bytes:
-    """Return the key in `text`, clamped. Raises ValueError unless it is 32 bytes in base64, and not all zero."""
+    """Return the key on the first line of `text`, clamped. Raises ValueError unless it is 32 bytes in base64, and not
+    all zero."""
+    first_line, _, _later_additions = text.strip().partition(b"\n")
     with suppress(ValueError):
-        key = base64.b64decode(text.strip(), validate=True)
+        key = base64.b64decode(first_line.strip(), validate=True)
         if len(key) == 32 and any(key):
             return _clamp(key)
     raise ValueError("it is not a private key in base64")

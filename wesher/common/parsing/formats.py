@@ -8,8 +8,8 @@ format:
   stays, and older releases keep the addition when they rewrite the file.
 - For anything else, raise the version. The file states it in the JSON member `format`, or in a line
   `# wesher format N`. Older releases then say that it comes from a later version, and don't overwrite it. The
-  state file is backed up instead, because the agent can't run without writing it. `wesher-owner apply` replaces an
-  exit filter, which only repeats the mesh file.
+  state file is backed up instead, because the agent can't run without writing it. `wesher-owner apply` rewrites an
+  exit filter and the guests of a mesh file, which only repeat that file.
 
 A file that states no version has version 1, unless its reader can tell by other means that it has version 2.
 

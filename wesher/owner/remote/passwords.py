@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from wesher.common.host.files import read_text, write_file
+from wesher.common.output.messages import CommandError
+from wesher.common.parsing.formats import LaterFormat, StoredFile
 from wesher.owner import terminal
 from wesher.owner.remote.connection import SSH_FAILED
 from wesher.owner.remote.login_errors import check_sudo
@@ -121,7 +123,12 @@ class Passwords:
         return []
 
     def _read_groups(self) -> list[list[str]]:
-        return [line.split() for line in read_text(self.path).splitlines()]
+        text = read_text(self.path)
+        try:
+            StoredFile.SUDO_GROUPS.check_text(self.path, text)
+        except LaterFormat as error:
+            raise CommandError(str(error)) from None
+        return [line.split() for line in text.splitlines()]
 
     def _join_group(self, destination: str, partner: str) -> None:
         """Record that `destination` has the same password as `partner`."""
