@@ -16,8 +16,8 @@ from privhelper.routes import Routes
 from tests.contract.machine import NamespaceMachine
 from wesher.admin.installer import health, services
 from wesher.admin.settings.clients import Client, find_route
+from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import find_source_address
-from wesher.common.service.instance import Settings
 from wesher.common.wording import advice
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps

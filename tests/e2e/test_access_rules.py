@@ -21,9 +21,10 @@ from tests.lab.mesh import managed_names, rename, send, start, status
 from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNED, OWNER, approve, start_approved, start_signed
 from tests.lab.requirements import HAS_LASTING_TABLES, needs_lasting_tables
-from wesher.common.access.rules import digest_rules
 from wesher.common.host.nftables import NETLINK_NETFILTER
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.digest import digest_policy
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import CheckRename, Losses
 from wesher.common.rpc.rules_reports import RulesReports
@@ -137,7 +138,7 @@ def test_a_member_reports_its_rules_and_owners_only_in_a_mesh_with_an_owner(lab:
     output = subprocess.check_output(witness.inside.enter(wesher_command(), "rpc"), input=request)
     known, stranger = protocol.decode(output, RulesReports).members
     assert (known.rules.digest, known.rules.is_wide_open, known.rules.owners) == (
-        digest_rules(()),
+        digest_policy(Policy()),
         True,
         (OWNER.public_key,),
     )

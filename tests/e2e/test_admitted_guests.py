@@ -31,9 +31,9 @@ from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNER, approve, start_approved
 from tests.lab.requirements import needs_lasting_tables
 from tests.lab.split_layout import PREPARE, helper_socket, is_serving, start_agent, start_wireguard
-from wesher.common.access.rules import digest_rules
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
+from wesher.common.policy.digest import digest_policy
 from wesher.common.rpc import protocol
 from wesher.common.rpc.rules_reports import RulesReports
 from wesher.common.wording.faults import Fault
@@ -216,7 +216,7 @@ def test_the_commands_on_a_node_know_its_guests(make_lab: Callable[[int], Lab]) 
     running, settings = call(db, protocol.GetFacts(), protocol.Facts).running, file.select("db1")
     assert (running.allow, running.guests) == (settings["WESHER_ALLOW"], settings["WESHER_GUESTS"])
     (report,) = call(hub, protocol.AskMembers(names=(Name("db1"),)), RulesReports).members
-    assert report.rules.digest == digest_rules((*file.select_rules("db1"),), (*file.inventory.guest_addresses,))
+    assert report.rules.digest == digest_policy(file.select_policy("db1"))
     (route,) = report.rules.accept_routes
     assert f"{route.subnet}={route.gateways[0]}" == running.accept_routes == settings["WESHER_ACCEPT_ROUTES"]
 

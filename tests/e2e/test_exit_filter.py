@@ -17,8 +17,8 @@ from tests.lab import Lab, Node, bound, make_public, until
 from tests.lab.datagrams import open_socket
 from tests.lab.guests import connect
 from tests.lab.mesh import start
-from wesher.common.access.exit_filter import ExitFilter, PublicAddress
 from wesher.common.admission.encoding import encode_key
+from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
 from wesher.common.rpc.protocol import FilterExit, GetFacts
 from wesher.gateway.exit_filter import EXIT_FILTER_FILE
 

@@ -17,7 +17,6 @@ from tests.lab.owner import NET, Owner
 from wesher.agent.mesh import carrier_format as carrier
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
-from wesher.common.access.rules import digest_rules
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.common.config.guests import parse_guests
@@ -25,6 +24,8 @@ from wesher.common.config.options import parse_access_rules
 from wesher.common.metadata import node as metadata
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
 from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.policy.digest import digest_policy
+from wesher.common.policy.policy import Policy
 from wesher.common.state.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.common.state.saved_state import (
     LastState,
@@ -172,7 +173,9 @@ _EXTENSIONS: Final = {
     "address request": extensions.AddressRequest(IPV6, "db1"),
     "rules request": extensions.RulesRequest("web1"),
     "rules report": extensions.RulesReport(
-        digest=digest_rules(parse_access_rules("web*:80,ci:192.168.7.0/24"), parse_guests("web-pad=172.27.80.9")),
+        digest=digest_policy(
+            Policy(parse_access_rules("web*:80,ci:192.168.7.0/24"), parse_guests("web-pad=172.27.80.9"))
+        ),
         is_wide_open=False,
         has_guests=True,
         owners=(bytes(32),),

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from ipaddress import ip_network
 
 from wesher.common.access.ingress import Firewall, Ingress
-from wesher.common.access.rules import ALL_PORTS, subtract_ports
+from wesher.common.policy.ports import ALL_PORTS, subtract_ports
 
 
 def make_ingress(open_tcp: Iterable[int] = (), open_udp: Iterable[int] = ()) -> Ingress:

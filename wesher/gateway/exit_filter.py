@@ -9,10 +9,10 @@ import json
 import os
 from typing import Final
 
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.host.files import read_text
 from wesher.common.parsing.bounded_json import parse_json, to_json
 from wesher.common.parsing.formats import StoredFile
+from wesher.common.policy.exit_filter import ExitFilter
 
 EXIT_FILTER_FILE: Final = "/etc/wireguard/wesher-guests.exit-filter"
 

@@ -18,7 +18,7 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.common.access.rules import Ports
+from wesher.common.policy.ports import Ports
 
 _ALL_TRAFFIC: Final = ((0, 0),)
 """Port 0 stands for every port, and for other protocols too, so no rule about either certainly matches it."""

@@ -33,9 +33,9 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
-from wesher.common.access.exit_filter import ExitFilter
-from wesher.common.access.rules import ALL_TRAFFIC, Ports
 from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.policy.ports import ALL_TRAFFIC, Ports
 from wesher.gateway.guests import Guest, select_rules
 
 TABLE: Final = "wesher"

@@ -16,10 +16,11 @@ from dataclasses import replace
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import UserError, warn
-from wesher.common.service.instance import BadSettingsFile, Instance, Settings
+from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.service.instance import BadSettingsFile, Instance
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import has_systemd, show_unit
 from wesher.gateway.exit_filter import read_exit_filter

@@ -20,13 +20,13 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from privhelper.options import AccessRule
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_interface
 from wesher.common.host.files import open_regular_file, umask, write_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
 from wesher.common.parsing.fields import read_address, read_network, read_port
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.gateway.exit_filter import format_exit_filter, parse_exit_filter
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay

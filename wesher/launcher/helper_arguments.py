@@ -34,10 +34,10 @@ from wesher.common.config.options import (
     parse_port,
     unquote_variables,
 )
+from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions, build_pinned
 from wesher.common.output import messages
 from wesher.common.output.log import printable
-from wesher.common.service.instance import Settings
 from wesher.launcher.node_name import read_recorded_name
 from wesher.version import VERSION
 

@@ -19,6 +19,7 @@ from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import SANDBOX_OFF, unquote_variables
+from wesher.common.config.settings import Settings
 from wesher.common.host.files import umask
 from wesher.common.host.release import is_in_container
 from wesher.common.host.signals import obey_stop_signals
@@ -34,7 +35,6 @@ from wesher.common.host.users import (
 from wesher.common.output import log as logs
 from wesher.common.output import messages
 from wesher.common.output.messages import fill_standard_descriptors
-from wesher.common.service.instance import Settings
 from wesher.common.wording.advice import update_setup
 from wesher.common.wording.faults import Fault
 from wesher.launcher import helper_process, sockets, spawn

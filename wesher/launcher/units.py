@@ -18,11 +18,11 @@ from typing import Any, Final
 from privhelper.hosts import make_banner
 from privhelper.options import AcceptedSubnet, Pinned
 from wesher.common.config.options import NODE_NAME_OPTION, OPTIONS_BY_NAME, contains_overlay_net
+from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions, build_pinned
 from wesher.common.host.files import identify_file, umask
 from wesher.common.host.programs import run_program
 from wesher.common.output import messages
-from wesher.common.service.instance import Settings
 from wesher.common.service.running_helper import (
     find_helper,
     find_helper_of_service,

@@ -102,7 +102,7 @@ class Life:
         self._asked: deque[int] = deque([0], maxlen=16)
         self._dialled: deque[int] = deque([2], maxlen=16)
 
-    def step(self, tape: Tape) -> None:  # noqa: C901 - one case for each choice
+    def step(self, tape: Tape) -> None:
         """Carry out the next choice of the tape."""
         match tape.number() % 14:
             case 0:

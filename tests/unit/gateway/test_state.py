@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from privhelper.options import AccessRule
-from wesher.common.access.exit_filter import ExitFilter, PublicAddress
 from wesher.common.output.messages import UserError
+from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
 from wesher.gateway import state
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay

@@ -26,7 +26,6 @@ from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.access.ingress import Ingress
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
@@ -36,6 +35,7 @@ from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
 from wesher.common.host import clock
 from wesher.common.parsing.bounded_json import parse_json
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.rpc import diagnosis, protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
 from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running

@@ -11,8 +11,8 @@ import pytest
 
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import make_key
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.admission.encoding import encode_key
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.rpc.protocol import Refusal, encode
 from wesher.owner.process import Outcome
 from wesher.owner.remote import paths

@@ -24,13 +24,13 @@ from privhelper.addressing import Address, Network
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
 from wesher.common.host import clock
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.programs import find_own_command, find_program, run_program, start_detached
 from wesher.common.output.messages import CommandError, UserError
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.endpoint import is_private

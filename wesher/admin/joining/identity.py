@@ -18,9 +18,9 @@ from wesher.admin.settings.planning import find_own_name, is_member
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import list_marked
 from wesher.common.config.options import parse_overlay_net, parse_owners
+from wesher.common.config.settings import Settings
 from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError
-from wesher.common.service.instance import Settings
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import find_kept_name

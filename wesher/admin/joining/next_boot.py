@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.joining.service import InstalledService
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
-from wesher.common.service.instance import Instance, Settings
+from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import systemctl
 from wesher.launcher.units import stop_guarding_at_boot

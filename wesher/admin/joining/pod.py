@@ -25,11 +25,11 @@ from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import SETTABLE, check_value
 from wesher.common.config.options import Contact, list_shared_contacts
+from wesher.common.config.settings import Settings
 from wesher.common.config.timing import MAX_DEFERRAL_S
 from wesher.common.host.files import write_file
 from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, warn
-from wesher.common.service.instance import Settings
 from wesher.common.service.systemd import Service
 from wesher.common.wording.text import Name
 

@@ -19,16 +19,17 @@ from wesher.admin.rpc.signers import is_signed_by, read_token_key
 from wesher.admin.settings.container import read_container_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import BY_VARIABLE, list_marked
 from wesher.common.config.options import parse_overlay_net, parse_owners
+from wesher.common.config.settings import Settings
 from wesher.common.host import clock
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Route, Running
-from wesher.common.service.instance import Instance, Settings
+from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name

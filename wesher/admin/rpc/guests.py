@@ -20,6 +20,7 @@ from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.expiry import has_expired
 from wesher.common.config.guests import MAX_GUESTS
 from wesher.common.config.options import GUESTS_FILE, Contact, parse_port
+from wesher.common.config.settings import Settings
 from wesher.common.host import clock
 from wesher.common.host.files import read_text
 from wesher.common.host.release import is_in_container
@@ -41,7 +42,7 @@ from wesher.common.rpc.protocol import (
     ServeGuests,
 )
 from wesher.common.rpc.sealing import unseal
-from wesher.common.service.instance import Instance, Settings
+from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.limits import MAX_NAME_BYTES

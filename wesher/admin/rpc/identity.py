@@ -39,6 +39,7 @@ from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import apply_changes, check_changes, parse_changes
 from wesher.common.config.options import parse_accepted_routes, parse_access_rules
+from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text, write_file
 from wesher.common.host.signals import ignore_signals
@@ -54,7 +55,6 @@ from wesher.common.rpc.protocol import (
     PrepareIdentity,
     Trying,
 )
-from wesher.common.service.instance import Settings
 from wesher.common.wire.envelope import GossipKey
 from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import read_public_key

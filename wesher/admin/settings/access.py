@@ -15,8 +15,8 @@ from wesher.admin.control.command_answers import ListedMember
 from wesher.admin.settings.clients import Client
 from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
 from wesher.common.config.options import NOBODY, is_open_to
+from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import find_source_address, is_of_this_host
-from wesher.common.service.instance import Settings
 from wesher.gateway.guests import Guest, select_rules
 from wesher.gateway.rules import NAMES_PORT
 

@@ -22,11 +22,11 @@ from wesher.admin.settings.service import GATEWAY_UNIT, list_units, restart
 from wesher.admin.settings.trial import Trial, observe_baseline
 from wesher.admin.settings.verdict import NAMESAKE_FAULTS, find_witnesses
 from wesher.common.config.options import GUESTS_FILE, NODE_NAME_OPTION
+from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.signals import ignore_signals
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.output.messages import CommandError, UserError
-from wesher.common.service.instance import Settings
 from wesher.common.wording.advice import update_setup
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 

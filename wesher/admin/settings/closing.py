@@ -17,10 +17,10 @@ from wesher.admin.settings.clients import list_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import SettingsPlan, UnknownConnections, get_daemon, review_rules
 from wesher.admin.settings.service import restart, start_guard
-from wesher.common.access.narrowing import only_closes
 from wesher.common.config.options import describe_value
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.narrowing import only_closes
 
 
 def is_closing(plan: SettingsPlan) -> bool:
@@ -28,7 +28,7 @@ def is_closing(plan: SettingsPlan) -> bool:
     if not plan.changed or not plan.is_running:
         return False
     try:
-        if not only_closes(plan.settings.variables, plan.new_settings.variables):
+        if not only_closes(plan.settings, plan.new_settings):
             return False
     except ValueError:  # the present settings are invalid, so this is a repair
         return False

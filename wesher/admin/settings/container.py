@@ -9,8 +9,8 @@ from typing import Final
 
 from wesher.common.config.changes import list_differences
 from wesher.common.config.options import OPTIONS_BY_NAME
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import NotPossibleInContainer
-from wesher.common.service.instance import Settings
 from wesher.common.service.running_helper import find_helper
 
 _PUBLISHED: Final = (

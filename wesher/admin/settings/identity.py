@@ -39,9 +39,9 @@ from wesher.admin.settings.verdict import (
     list_carriers,
     observe,
 )
+from wesher.common.config.settings import Settings
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError, UserError
-from wesher.common.service.instance import Settings
 from wesher.common.service.systemd import systemctl
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.approved_name import read_public_key

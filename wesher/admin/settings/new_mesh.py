@@ -14,8 +14,9 @@ from privhelper.addressing import Network
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.config.changes import NEW_MESH_MARK, append_marked
 from wesher.common.config.new_net import list_free_nets
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import UserError
-from wesher.common.service.instance import SETTINGS_FILE, Instance, Settings, read_env_file
+from wesher.common.service.instance import SETTINGS_FILE, Instance, read_env_file
 from wesher.common.service.systemd import Service, has_key_credential
 
 _SIGNS_OF_A_CHOSEN_NET: Final = ("overlay-net", "address", "address-range", "join", "cluster-key", "cluster-key-file")

@@ -48,12 +48,13 @@ from wesher.common.config.changes import (
 )
 from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import GUESTS_FILE, NOBODY, NODE_NAME_OPTION, describe_value
+from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError, NeedsForce, UserError
-from wesher.common.service.instance import OPTIONS_BY_VARIABLE, Settings, check_env_text, read_env_file, read_variables
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, read_env_file, read_variables
 from wesher.common.service.systemd import Service, can_run_services, is_installed, list_environment_files, read_service
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError

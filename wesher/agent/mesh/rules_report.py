@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
-from privhelper.options import Pinned
-from wesher.common.access.rules import digest_rules, is_wide_open
+from functools import lru_cache
+
+from privhelper.options import AccessRule, Pinned
 from wesher.common.config.guests import GuestAddress
+from wesher.common.policy.digest import digest_policy
+from wesher.common.policy.policy import Policy
 from wesher.common.wire.extensions import AcceptedRoute, RulesReport
+
+
+@lru_cache(maxsize=1)  # any member can ask, and the policy's indexes take time to build
+def make_policy(rules: tuple[AccessRule, ...], guests: tuple[GuestAddress, ...]) -> Policy:
+    return Policy(rules, guests)
 
 
 def make_rules_report(pinned: Pinned, guests: tuple[GuestAddress, ...]) -> RulesReport:
@@ -13,9 +21,10 @@ def make_rules_report(pinned: Pinned, guests: tuple[GuestAddress, ...]) -> Rules
 
     Any new setting that affects who has access belongs in it. Otherwise wesher-owner would say that a member matches
     the mesh file without having checked that setting."""
+    policy = make_policy(pinned.allow, guests)
     return RulesReport(
-        digest=digest_rules(pinned.allow, guests),
-        is_wide_open=is_wide_open(pinned.allow),
+        digest=digest_policy(policy),
+        is_wide_open=policy.is_wide_open,
         has_guests=bool(guests),
         owners=pinned.owners,
         unsigned=("all",) if "" in pinned.unsigned else pinned.unsigned,

@@ -10,25 +10,26 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from ipaddress import ip_network
 from math import inf
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import LOOPBACK, matches_name
+from privhelper.rules import LOOPBACK
 from wesher.agent.dialler import HangUp
 from wesher.agent.helper.client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.local_node import LocalNode
-from wesher.agent.mesh.rules_report import make_rules_report
+from wesher.agent.mesh.rules_report import make_policy, make_rules_report
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.common.config.guests import leave_out_guests
-from wesher.common.config.options import is_open_to
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
+from wesher.common.policy.grants import FromNode
+from wesher.common.policy.ports import ALL_TRAFFIC
 from wesher.common.wire.extensions import (
     ExtensionMessage,
     Handshake,
@@ -239,17 +240,9 @@ def _list_open_ports(
     pinned: PinnedPolicy, peer: Peer, destination: Address | None
 ) -> tuple[tuple[int, int], ...] | None:
     """Return the ranges of ports that the access rules open to `peer`, or None if it may send anything."""
-    if not pinned.allow:
-        return None
-    rules = leave_out_guests(pinned.allow, pinned.guests)
-    peer_rules = [rule for rule in rules if matches_name(rule.names, peer.name) and is_open_to(rule, destination)]
-
-    port_ranges: list[tuple[int, int]] = []
-    for rule in peer_rules:
-        if not rule.ports:  # such a rule opens everything
-            return None
-        port_ranges += rule.ports
-    return tuple(port_ranges)
+    policy = make_policy(pinned.allow, pinned.guests)
+    ports = policy.find_open_ports(FromNode(peer.name), None if destination is None else ip_network(destination))
+    return None if ports == ALL_TRAFFIC else ports
 
 
 def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:

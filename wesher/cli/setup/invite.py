@@ -31,13 +31,13 @@ from wesher.common.config.options import (
     parse_overlay_net,
     parse_owners,
 )
+from wesher.common.config.settings import Settings
 from wesher.common.host.reader import delegate, keep_root
 from wesher.common.host.release import find_release
 from wesher.common.host.repack import write_installer
 from wesher.common.output.messages import UserError, warn
 from wesher.common.output.screen import format_prose
 from wesher.common.output.secret import make_output_private
-from wesher.common.service.instance import Settings
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.advice import adapt_commands, update_setup

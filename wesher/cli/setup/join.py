@@ -60,11 +60,12 @@ from wesher.common.access.ingress import Ingress
 from wesher.common.admission.token import Invitation, decode_token, is_token
 from wesher.common.config.changes import NEW_MESH_MARK
 from wesher.common.config.options import describe_value, parse_cluster_key, parse_join, parse_owners
+from wesher.common.config.settings import Settings
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.host.programs import make_start_command
 from wesher.common.output.messages import CommandError, UserError, warn
 from wesher.common.output.screen import progress
-from wesher.common.service.instance import Settings, read_env_file, read_variables
+from wesher.common.service.instance import read_env_file, read_variables
 from wesher.common.state.cluster_keys import ClusterKeys, merge_record
 from wesher.common.state.saved_state import SavedNode, SavedState
 from wesher.common.wire.extensions import KeyPhase, KeyRecord

@@ -41,11 +41,12 @@ from wesher.common.config.changes import (
     parse_changes,
 )
 from wesher.common.config.options import describe_value
+from wesher.common.config.settings import Settings
 from wesher.common.host.release import is_in_container
 from wesher.common.mesh_file.parser import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
 from wesher.common.output.messages import CommandError, UserError, warn
 from wesher.common.output.screen import progress
-from wesher.common.service.instance import OPTIONS_BY_VARIABLE, Settings, read_env_file, read_variables
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, read_env_file, read_variables
 from wesher.common.service.systemd import NoUnit
 
 _UNCHANGED: Final = "nothing has changed"
@@ -175,7 +176,7 @@ def _select_own_values(mesh: MeshFile, settings: Settings) -> dict[str, str]:
         member_names = [str(member.name) for member in members]
         for doubt in mesh.list_doubts([name, *member_names]):
             warn(doubt)
-    return mesh.select(name)
+    return dict(mesh.select(name))
 
 
 def _plan_mesh_file(

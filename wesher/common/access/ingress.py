@@ -20,9 +20,10 @@ from enum import Enum, auto
 from typing import Annotated, Final, Literal, NamedTuple
 
 from privhelper.options import AccessRule
-from wesher.common.access.rules import ALL_PORTS, Ports, Rules, intersect_ports, is_wide_open, subtract_ports
+from wesher.common.access.rules import Rules, is_wide_open
 from wesher.common.config.options import NOBODY, join_ports, parse_interface
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
+from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
 

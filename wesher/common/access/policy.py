@@ -10,16 +10,9 @@ from collections.abc import Iterator
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
-from wesher.common.access.rules import (
-    ALL_PORTS,
-    ALL_TRAFFIC,
-    Ports,
-    Rules,
-    find_closed_ports,
-    is_wide_open,
-    subtract_ports,
-)
-from wesher.common.config.options import NOBODY, join_ports, parse_access_rules
+from wesher.common.access.rules import Rules, find_closed_ports, is_wide_open
+from wesher.common.config.options import NOBODY, parse_access_rules
+from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, describe_ports
 
 
 def parse_rules(text: str) -> Rules:
@@ -97,21 +90,6 @@ def describe_target(rule: AccessRule) -> str:
     """Return words such as `ports 80, 443 of 192.168.7.0/24`."""
     text = describe_ports(rule.ports or ALL_TRAFFIC)
     return text if rule.destination is None else f"{text} of {rule.destination}"
-
-
-def describe_ports(ports: Ports) -> str:
-    """Return words for the sorted `ports`. If they include the other protocols (port 0), name what is left out."""
-    lowest_port = ports[0][0]
-    if lowest_port > 0:
-        text = join_ports(ports).replace("+", ", ")
-        return f"port {text}" if text.isdigit() else f"ports {text}"
-
-    missing_ports = subtract_ports(ALL_TRAFFIC, ports)
-    if missing_ports == ALL_PORTS:
-        return "the protocols other than TCP and UDP"
-    if missing_ports:
-        return f"every port except {join_ports(missing_ports)}".replace("+", ", ")
-    return "every port"
 
 
 def _overlaps(rule: AccessRule, wanted: AccessRule) -> bool:

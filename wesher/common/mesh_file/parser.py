@@ -13,31 +13,27 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, cached_property, partial
 from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
-from privhelper.options import AccessRule
-from wesher.common.access.exit_filter import DEFAULT_PUBLIC_PORTS
-from wesher.common.access.policy import allows_all, allows_any, describe_target, parse_rules
-from wesher.common.access.rules import Ports, Rules, subtract_ports
+from wesher.common.access.rules import Rules
 from wesher.common.config.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
-from wesher.common.config.guests import GuestAddress, list_admitted
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
     NO_RULES,
-    NOBODY,
     Option,
     check_node_names,
-    describe_value,
     parse_access_rule,
-    parse_routes,
     parse_subnet,
 )
+from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.guests import SERVING_KEYS, Locate
 from wesher.common.mesh_file.inventory import (
     HEAD_KEYS,
@@ -50,6 +46,10 @@ from wesher.common.mesh_file.inventory import (
     suggest,
     take_inventory,
 )
+from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
+from wesher.common.policy.grants import Grant, contains
+from wesher.common.policy.policy import Policy
+from wesher.common.policy.ports import Ports, merge_ports
 from wesher.common.wire.endpoint import is_private
 
 MAX_FILE_BYTES: Final = 1 << 20
@@ -78,26 +78,28 @@ class Section(NamedTuple):
     """The settings and assertions in one section.
 
     `patterns` are what the `title` stands for. `values` are as in the settings file, by the name of the setting. Each
-    assertion is its kind, must-allow or must-deny, and a rule.
+    assertion is its kind, must-allow or must-deny, and what it is about.
     """
 
     title: str
     patterns: Sequence[str]
     values: Mapping[str, str]
-    assertions: Sequence[tuple[str, AccessRule]] = ()
+    assertions: Sequence[tuple[str, Grant]] = ()
     public_ports: Ports | None = None  # None if the section doesn't say
     public_addresses: Sequence[IPv4Address] = ()
 
     def list_asserted_sources(self) -> list[str]:
         """Return the names and patterns whose access the assertions are about."""
         sources: list[str] = []
-        for _kind, rule in self.assertions:
-            sources += rule.names
+        for _kind, assertion in self.assertions:
+            sources += assertion.names
         return sources
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class MeshFile:
+    """What the file asks for. The `select` methods take a node's name, or a pattern for the nodes of a token."""
+
     inventory: Inventory
     sections: Sequence[Section]
 
@@ -105,7 +107,7 @@ class MeshFile:
     def has_rules(self) -> bool:
         return any(section.values.get("allow") for section in self.sections)
 
-    @property
+    @cached_property
     def patterns(self) -> list[str]:
         """The names and patterns that the file tells apart. Any node has the settings of the narrowest that matches.
 
@@ -129,8 +131,8 @@ class MeshFile:
 
     def select_public_ports(self, node_name: str) -> Ports:
         """Return the ports at the node's public addresses that every guest with an exit may reach."""
-        for section in reversed(self.sections):
-            if section.public_ports is not None and matches(section.patterns, node_name):
+        for section in reversed(self.select_sections(node_name)):
+            if section.public_ports is not None:
                 return section.public_ports
         return DEFAULT_PUBLIC_PORTS
 
@@ -139,72 +141,86 @@ class MeshFile:
         guests = {name: entry for name, entry in self.inventory.guests.items() if name not in names}
         return replace(self, inventory=replace(self.inventory, guests=guests))
 
-    def select(self, node_name: str) -> dict[str, str]:
-        """Return the settings that the file has for this node, by variable. An empty value means the default."""
-        selected = self.select_written(node_name)
-        for name, items in self._derive_guest_settings(node_name):
-            option = SETTABLE[name]
-            selected[option.env_var] = add_items(option, selected.get(option.env_var, ""), items)
-        return selected
+    @cached_property
+    def _section_index(self) -> PatternIndex[Section]:
+        return PatternIndex((section.patterns, section) for section in self.sections)
 
-    def _derive_guest_settings(self, node_name: str) -> Iterator[tuple[str, str]]:
-        """Yield (setting, items to add to it) for each setting of the node that the file's guests affect.
+    def select_sections(self, node_name: str) -> Sequence[Section]:
+        return self._section_index.find(node_name)
+
+    def select(self, node_name: str) -> Settings:
+        """Return the settings that the file has for this node. An empty value means the default.
+
+        Besides those that are written in its sections, three follow from the file's guests:
 
         guests          the guests that the node admits, which means that it opens a port to them
         routes          the guests' network that the node itself serves
         accept-routes   the network of each admitted guest, but only via the node that serves it. WireGuard then drops
                         packets with a guest's address from any other node, so no other node can pose as a guest.
         """
-        admitted_guests = self.select_guests(node_name)
-        if admitted_guests:
-            yield "guests", describe_value(tuple(admitted_guests))
+        settings = self.select_written(node_name)
+        guests, hubs = self._admit_guests(settings.get_explicit("allow"))
+        if guests:
+            settings = settings.with_values({"guests": guests})
 
-        nodes_serving_admitted = {self.inventory.guests[guest.name].via for guest in admitted_guests}
-        for serving_node, guest_net in self.inventory.guest_nets.items():
-            if serving_node.lower() == node_name.lower():
-                yield "routes", str(guest_net.net)
-            elif serving_node in nodes_serving_admitted:
-                yield "accept-routes", f"{guest_net.net}={serving_node}"
+        for hub, served in self.inventory.guest_nets.items():
+            if hub.lower() == node_name.lower():
+                name, route = "routes", str(served.net)
+            elif hub in hubs:
+                name, route = "accept-routes", f"{served.net}={hub}"
+            else:
+                continue
+            settings = settings.with_values({name: add_items(SETTABLE[name], settings.get_explicit(name), route)})
+        return settings
 
-    def select_guests(self, node_name: str) -> list[GuestAddress]:
-        """Return the guests to which the node opens any port."""
-        guests = self.inventory.guest_addresses
-        if not guests:
-            return []
-        return list_admitted(self.select_rules(node_name), guests)
+    @cached_property
+    def _admit_guests(self) -> Callable[[str], tuple[str, set[str]]]:
+        """Given a value of `allow`, return the value of `guests` that goes with it, and the nodes that serve those."""
+        addresses = self.inventory.guest_addresses
+        texts = {guest.name: str(guest) for guest in addresses}
 
-    def select_subnets(self, node_name: str) -> list[Network]:
-        """Return the subnets that the node advertises or accepts, apart from the networks of guests."""
-        selected = self.select_written(node_name)
-        subnets = []
-        for name in ROUTE_SETTINGS:
-            subnets += list_subnets(selected.get(SETTABLE[name].env_var, ""))
-        return list(dict.fromkeys(subnets))
+        @cache  # most nodes share their rules with others
+        def admit(allow: str) -> tuple[str, set[str]]:
+            names = [guest.name for guest in Policy.parse(allow).select_admitted(addresses)]
+            return ",".join(texts[name] for name in names), {self.inventory.guests[name].via for name in names}
 
-    def select_written(self, node_name: str) -> dict[str, str]:
+        return admit
+
+    def select_written(self, node_name: str) -> Settings:
         """Like `select`, without what follows from the guests."""
         selected: dict[str, str] = {}
-        for section in self.sections:
-            if not section.values or not matches(section.patterns, node_name):
-                continue
+        for section in self.select_sections(node_name):
             for name, value in section.values.items():
                 option = SETTABLE[name]
                 if is_list(option) and value:
                     selected[option.env_var] = add_items(option, selected.get(option.env_var, ""), value)
                 else:
                     selected[option.env_var] = value
-        return selected
+        return Settings(selected)
+
+    def select_policy(self, node_name: str) -> Policy:
+        return Policy.of(self.select(node_name))
+
+    def select_guests(self, node_name: str) -> list[GuestAddress]:
+        return list(self.select(node_name).guests)
 
     def select_rules(self, node_name: str) -> Rules:
-        return parse_rules(self.select_written(node_name).get(ALLOW, ""))
+        return self.select_written(node_name).allow
+
+    def select_subnets(self, node_name: str) -> list[Network]:
+        """Return the subnets that the node advertises or accepts, apart from the networks of guests."""
+        settings = self.select_written(node_name)
+        return list(dict.fromkeys((*settings.list_subnets("routes"), *settings.list_subnets("accept-routes"))))
+
+    def select_assertions(self, node_name: str, kind: str) -> list[Grant]:
+        """Return the node's assertions of one `kind`, which is must-allow or must-deny."""
+        assertions = []
+        for section in self.select_sections(node_name):
+            assertions += [assertion for its_kind, assertion in section.assertions if its_kind == kind]
+        return assertions
 
     def select_required(self, node_name: str) -> Rules:
-        """Return the node's assertions of the kind must-allow."""
-        required = []
-        for section in self.sections:
-            if section.assertions and matches(section.patterns, node_name):
-                required += [rule for kind, rule in section.assertions if kind == "must-allow"]
-        return required
+        return [assertion.to_rule() for assertion in self.select_assertions(node_name, "must-allow")]
 
     def overlooks(self, node_name: str) -> bool:
         """Return whether the file has access rules, but says nothing about this node's, as after a typo."""
@@ -316,12 +332,13 @@ def _parse_toml(text: str) -> dict[str, Any]:
 
 def _check_combined_rules(file: MeshFile, locate: Locate) -> None:
     """Raise ValueError if a section's rules, together with those of other sections, are too many for a node."""
+    guests = file.inventory.guest_addresses
     for section in file.sections:
         if "allow" not in section.values:
             continue
         with locate(section.title, "allow"):
             for pattern in section.patterns:
-                check_node_names(file.select_rules(pattern), file.inventory.guest_addresses)
+                check_node_names(file.select_written(pattern).parse("allow") or (), guests)
 
 
 def _check_guest_net(file: MeshFile, net: Network) -> None:
@@ -369,7 +386,7 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
 
             if key in _ASSERTIONS:
                 rules = _expand_groups(require_list(key, value), inventory)
-                assertions += [(key, parse_access_rule(rule)) for rule in rules]
+                assertions += [(key, Grant.parse(rule)) for rule in rules]
             else:
                 values[key] = _format_value(key, value, inventory)
     return Section(title, patterns, values, assertions, public_ports, public_addresses)
@@ -384,8 +401,8 @@ def _read_public_ports(value: object) -> Ports:
 
     ranges: list[tuple[int, int]] = []
     for item in value:
-        ranges += parse_access_rule(f"*:{item}").ports
-    return subtract_ports(ranges, ())  # which sorts and merges them
+        ranges += Grant.parse(f"*:{item}").target.ports
+    return merge_ports(ranges)
 
 
 def _parse_public_address(text: str) -> IPv4Address:
@@ -460,12 +477,12 @@ def _split_rules(text: str) -> list[str]:
     """Return the rules in a comma-separated string. Raises ValueError if only some of them have ports or a destination,
     because `anna,bob:22` reads as one rule, but would open every port to anna."""
     texts = text.split(",")
-    rules = [parse_access_rule(rule.replace("@", "")) for rule in texts]  # a group counts even if it is empty
-    forms = {(bool(rule.ports), rule.destination is not None) for rule in rules}
-    without_ports = [rule for rule in rules if not rule.ports]
+    grants = [Grant.parse(rule.replace("@", "")) for rule in texts]  # a group counts even if it is empty
+    forms = {(grant.target.has_all_ports, grant.target.destination is None) for grant in grants}
+    without_ports = ["+".join(grant.names) for grant in grants if grant.target.has_all_ports]
     if without_ports and len(forms) > 1:
         raise ValueError(
-            f"a comma ends a rule, so this would open every port to {without_ports[0].pattern}; put + between names, "
+            f"a comma ends a rule, so this would open every port to {without_ports[0]}; put + between names, "
             'as in "anna+bob:22", or write a list, with each rule as a string of its own'
         )
     return texts
@@ -500,58 +517,39 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
                 _check_assertion(file, section, assertion, is_must_allow=kind == "must-allow")
 
 
-def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_must_allow: bool) -> None:
+def _check_assertion(file: MeshFile, section: Section, assertion: Grant, *, is_must_allow: bool) -> None:
     """Raise ValueError unless the assertion, a must-allow or a must-deny, holds on every node of `section`.
 
     A token may later admit a node that the file doesn't list, even under a guest's name. The assertion must hold for
     such a node too. So `node` (which is connected to) and `source` (which connects) can be patterns, such as db*.
     `_narrow` explains which patterns are tried.
     """
-    for node in _list_nodes_to_try(file, section):
-        rules = file.select_rules(node)
-        sources = _list_sources_to_try(file, node, rules, assertion)
+    # Any section may give some of this one's nodes other rules or routes.
+    patterns_with_rules: list[str] = []
+    for other in file.sections:
+        if "allow" in other.values or "routes" in other.values:
+            patterns_with_rules += other.patterns
+
+    target = assertion.target
+    for node in _narrow(section.patterns, patterns_with_rules):
+        policy = file.select_policy(node)
+        sources = _narrow(assertion.names, [name for grant in policy.grants for name in grant.names])
+        is_single_node = not node.endswith("*") and node not in file.inventory.guests
+        if is_single_node and node in sources:
+            sources.remove(node)  # no rule applies to a node's connections to itself
+
         if is_must_allow:
-            _check_is_routed(file, node, assertion.destination)
-            wrong_sources = [source for source in sources if not allows_all(rules, source, assertion)]
+            _check_is_routed(file, node, target.destination)
+            wrong_sources = [source for source in sources if not policy.allows(policy.interpret(source), target)]
+            access = f"cannot reach {target}"
         else:
-            wrong_sources = [source for source in sources if allows_any(rules, source, assertion)]
+            wrong_sources = [source for source in sources if policy.allows_any(policy.interpret(source), target)]
+            access = f"can reach {target}".replace("every port", "a port")
 
         if wrong_sources:
             source = wrong_sources[0]
-            access = _describe_wrong_access(assertion, is_must_allow=is_must_allow)
-            cause = "" if rules else ", which has no access rules"
+            cause = "" if policy.is_filtering else ", which has no access rules"
             raise ValueError(f"the assertion fails: {source} {access} on {node}{cause}{_make_hint(file, source, node)}")
-
-
-def _list_nodes_to_try(file: MeshFile, section: Section) -> list[str]:
-    """Return the narrower patterns to which any section gives rules or routes, and then this section's patterns."""
-    patterns: list[str] = []
-    for other in file.sections:
-        if "allow" in other.values or "routes" in other.values:
-            patterns += other.patterns
-    return _narrow(section.patterns, patterns)
-
-
-def _list_sources_to_try(file: MeshFile, node: str, rules: Rules, assertion: AccessRule) -> list[str]:
-    """Return the narrower patterns in the `rules` of `node`, and then the assertion's patterns."""
-    patterns: list[str] = []
-    for rule in rules:
-        if rule != NOBODY:
-            patterns += rule.names
-    sources = _narrow(assertion.names, patterns)
-
-    is_single_node = not node.endswith("*") and node not in file.inventory.guests
-    if is_single_node and node in sources:
-        sources.remove(node)  # no rule applies to a node's connections to itself
-    return sources
-
-
-def _describe_wrong_access(assertion: AccessRule, *, is_must_allow: bool) -> str:
-    """Return what a source that fails the assertion can or cannot do."""
-    target = describe_target(assertion)
-    if is_must_allow:
-        return f"cannot reach {target}"
-    return "can reach " + target.replace("every port", "a port")
 
 
 def _make_hint(file: MeshFile, source: str, node: str) -> str:
@@ -567,12 +565,10 @@ def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> 
     """Raise ValueError if the file sets the node's routes, and none of them contains the `destination`."""
     if destination is None:
         return
-    text = file.select_written(node).get("WESHER_ROUTES")
-    if text is None:  # routes that the file doesn't mention may have been set by hand
+    settings = file.select_written(node)
+    if not settings.has("routes"):  # routes that the file doesn't mention may have been set by hand
         return
-
-    routes = parse_routes(text) if text else ()
-    if not any(destination[0] in route.network and destination[-1] in route.network for route in routes):
+    if not any(contains(subnet, destination) for subnet in settings.list_subnets("routes")):
         raise ValueError(f"the assertion fails: {destination} is not within one of the routes of {node}")
 
 
@@ -589,7 +585,8 @@ def _narrow(patterns: Sequence[str], candidates: Iterable[str]) -> list[str]:
     No pattern can overlap db* only partly. A * only comes at the end, so of two patterns that share a name, one
     contains the other.
     """
-    within = [pattern.lower() for pattern in (*candidates, *patterns) if matches(patterns, pattern)]
+    index = PatternIndex([(patterns, True)])
+    within = [pattern.lower() for pattern in (*candidates, *patterns) if index.find(pattern)]
     return list(dict.fromkeys(within))
 
 

@@ -14,13 +14,11 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
-from wesher.common.access.exit_filter import ExitFilter
 from wesher.common.access.ingress import Ingress
-from wesher.common.access.policy import parse_rules
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.expiry import check_expiry
-from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import parse_overlay_net
+from wesher.common.config.settings import Settings
 from wesher.common.parsing.bounded_json import parse_json, to_json
 from wesher.common.parsing.fields import (
     Address,
@@ -31,6 +29,7 @@ from wesher.common.parsing.fields import (
     make_pattern_validator,
     read_base64,
 )
+from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import replace_unprintable
@@ -48,12 +47,12 @@ _PREFIX: Final = b"wesher-rpc/1 "
 
 
 def _check_rules(text: str) -> str:
-    parse_rules(text)
+    Settings().with_values({"allow": text}).parse("allow")
     return text
 
 
 def _check_guests(text: str) -> str:
-    parse_guests(text)
+    Settings().with_values({"guests": text}).parse("guests")
     return text
 
 

@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from wesher.common.config.changes import parse_setting
-from wesher.common.config.destinations import Destination, list_destinations
 from wesher.common.config.env_file import Mistake, list_mistakes, parse_env_file
-from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, locate_state_file
+from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
+from wesher.common.config.settings import Settings
 from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError, UserError
 
@@ -32,46 +32,6 @@ OPTIONS_BY_VARIABLE: Final = {option.env_var: option for option in (*DAEMON_OPTI
 
 class BadSettingsFile(UserError):
     """An environment file has a mistake, or even root can't read it."""
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """The options that a set of WESHER_ variables stands for. A variable that is missing or empty means the default."""
-
-    variables: Mapping[str, str]
-
-    def get_explicit(self, name: str) -> str:
-        """Return the text of an option such as `overlay-net`, or "" if it isn't set."""
-        return self.variables.get(OPTIONS_BY_NAME[name].env_var, "")
-
-    def get_text(self, name: str) -> str:
-        return self.get_explicit(name) or OPTIONS_BY_NAME[name].default
-
-    def parse(self, name: str) -> Any:
-        """Return the option's value, or None if it has neither a text nor a default. Raises ValueError if it is
-        invalid."""
-        text = self.get_text(name)
-        return OPTIONS_BY_NAME[name].parse(text) if text else None
-
-    def parse_if_valid(self, name: str) -> Any:
-        """Like `parse`, but return None for an invalid value."""
-        with suppress(ValueError):
-            return self.parse(name)
-        return None
-
-    def list_destinations(self) -> list[Destination]:
-        """Return where these settings make the agent open TCP connections. An invalid option counts as unset, since no
-        agent starts with it."""
-        cluster_port = self.parse_if_valid("cluster-port")
-        if cluster_port is None:
-            cluster_port = Settings({}).parse("cluster-port")  # the default
-        contacts = self.parse_if_valid("join") or ()
-        routes = self.parse_if_valid("routes") or ()
-        return list_destinations(cluster_port, contacts, routes)
-
-    @property
-    def state_file(self) -> str:
-        return locate_state_file(self.get_text("state-dir"), self.get_text("interface"))
 
 
 @dataclass(frozen=True, slots=True)

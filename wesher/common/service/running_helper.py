@@ -24,12 +24,12 @@ from glob import glob
 from typing import Annotated, Any, Final
 
 from wesher.common.config.options import OPTIONS_BY_NAME
+from wesher.common.config.settings import Settings
 from wesher.common.host.files import find_lock_holder, umask, write_file
 from wesher.common.host.release import is_in_container
 from wesher.common.output import messages
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.bounded_json import parse_json
-from wesher.common.service.instance import Settings
 
 SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
 

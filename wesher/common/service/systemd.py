@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
+from wesher.common.config.settings import Settings
 from wesher.common.host.disks import find_read_only_mount
 from wesher.common.host.programs import PROGRAM_TIMEOUT_S, run_program
 from wesher.common.output.messages import UserError
-from wesher.common.service.instance import BadSettingsFile, Instance, Settings, read_env_file, read_variables
+from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file, read_variables
 from wesher.common.wording.faults import Diagnosis, Fault
 
 MIN_SYSTEMD_VERSION: Final = 247

@@ -41,12 +41,12 @@ from privhelper.addressing import Address, Network
 from privhelper.netlink import Change, Netlink, connect
 from privhelper.options import AccessRule, Pinned
 from privhelper.rules import covers
-from wesher.common.access.rules import Ports, merge_ports
 from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
 from wesher.common.config.options import DISCARD_PORT, join_ports
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
+from wesher.common.policy.ports import Ports, merge_ports
 from wesher.launcher.firewall.guard import list_own_addresses
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows

@@ -14,8 +14,8 @@ from privhelper.netlink import FAMILY, attribute, attributes
 from privhelper.options import intersect
 from privhelper.rtnetlink import MAIN_TABLE, UNICAST, as_network
 from privhelper.rules import covers
+from wesher.common.config.settings import Settings
 from wesher.common.host.addresses import is_of_this_host
-from wesher.common.service.instance import Settings
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.launcher.wireguard.link import find_route_interface, open_rtnetlink

@@ -16,11 +16,11 @@ from wesher.common.access.rules import is_wide_open
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import NOBODY, is_open_to, join_ports
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
 from wesher.common.mesh_file.parser import SHARED_PORTS, MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Guest, Member, Running
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, firewalls

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from wesher.common.access.narrowing import leaves_open, narrow
 from wesher.common.config.changes import BY_VARIABLE, list_changes
+from wesher.common.config.settings import Settings
+from wesher.common.policy.narrowing import leaves_open, narrow
 from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
@@ -63,7 +64,7 @@ class Closing:
         """Return whether the node still allows more than it should with the `narrowed` settings, or has to keep a guest
         that one of our logins comes from."""
         wanted = self.select_wanted(node)
-        if leaves_open(narrowed, wanted):
+        if leaves_open(Settings(narrowed), Settings(wanted)):
             return True
         return self.guard.keep_guests(node, wanted) != wanted
 
@@ -117,7 +118,7 @@ class Closing:
         present = {variable: value for variable, value in node.settings if variable in BY_VARIABLE}
         try:
             wanted = self.guard.keep_guests(node, self.select_wanted(node))
-            changes = narrow(present, wanted)
+            changes = narrow(Settings(present), Settings(wanted))
             if changes:
                 self.guard.check_settings(node, present | changes, node.guests)  # raises if a login is cut off
         except ValueError:

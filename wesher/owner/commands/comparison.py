@@ -238,7 +238,7 @@ def _list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str
             for kind, assertion in section.assertions:
                 remaining = _select_assertions(new, pattern, kind)
                 # Assertions have the form of access rules, so `list_gains` finds the part that no remaining one covers.
-                for lost in list_gains(remaining or [NOBODY], [assertion]):
+                for lost in list_gains(remaining or [NOBODY], [assertion.to_rule()]):
                     yield pattern, f"{kind}: {describe_target(lost)} from {', '.join(lost.names)}"
 
 
@@ -247,5 +247,5 @@ def _select_assertions(file: MeshFile, pattern: str, wanted_kind: str) -> list[A
     assertions = []
     for section in file.sections:
         if section.assertions and matches(section.patterns, pattern):
-            assertions += [rule for kind, rule in section.assertions if kind == wanted_kind]
+            assertions += [rule.to_rule() for kind, rule in section.assertions if kind == wanted_kind]
     return assertions

@@ -13,10 +13,10 @@ from wesher.common.access.rules import Rules, is_wide_open
 from wesher.common.config.changes import Change, list_changes
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import NOBODY, describe_value
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
 from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS, MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
 from wesher.owner import terminal
 from wesher.owner.guests.rights import drop_guest_nets

@@ -9,9 +9,9 @@ from privhelper.options import AccessRule
 from wesher.common.access.ingress import Severity
 from wesher.common.access.policy import allows_all, parse_rules
 from wesher.common.access.rules import is_wide_open
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts
-from wesher.common.service.instance import Settings
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.local.this_node import find_local_name, has_own_hosts_line

@@ -19,10 +19,10 @@ from wesher.common.admission.statements import Statements
 from wesher.common.config.changes import SETTABLE
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import describe_value, is_open_to
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
 from wesher.common.mesh_file.parser import ALLOW, GUESTS, ROUTE_SETTINGS
 from wesher.common.rpc.protocol import Facts, Guest
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Name
 from wesher.owner.commands import census
 from wesher.owner.commands.signing import pool_statements

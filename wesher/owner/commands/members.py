@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Network
 from privhelper.options import AcceptedSubnet
 from wesher.common.access.policy import parse_rules
-from wesher.common.access.rules import digest_rules, is_wide_open
+from wesher.common.access.rules import is_wide_open
 from wesher.common.admission.statements import Statements
 from wesher.common.config.changes import SETTABLE
 from wesher.common.config.guests import GuestAddress
@@ -26,6 +26,8 @@ from wesher.common.config.options import describe_value, parse_accepted_routes
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry, matches, overlaps
 from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.digest import digest_policy
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import MAX_ASKED_MEMBERS, AskMembers, Facts, Member, Running
 from wesher.common.rpc.rules_reports import AskedMember, ReportedRules, RulesReports
 from wesher.common.wording.text import Colour, Name, Span, abbreviate_list
@@ -369,8 +371,8 @@ def _find_differing_setting(file: MeshFile, name: str, reported: ReportedRules) 
     guests = tuple(file.select_guests(name))
 
     # The member reports a single digest of its rules and its guests, so a mismatch may be due to either.
-    if reported.digest != digest_rules(rules, guests):
-        has_right_rules_but_no_guests = reported.digest == digest_rules(rules, guests=())
+    if reported.digest != digest_policy(Policy(rules, guests)):
+        has_right_rules_but_no_guests = reported.digest == digest_policy(Policy(rules))
         if has_right_rules_but_no_guests:
             return "guests"
 

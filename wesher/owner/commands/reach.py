@@ -16,10 +16,10 @@ from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.common.access.policy import describe_target
 from wesher.common.config.guests import leave_out_guests
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
@@ -175,13 +175,13 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
         yield Row(right, groups, deviation, is_in_file=right in in_file)
 
 
-def _read_upcoming_rights(facts: Facts, file_settings: dict[str, str], inventory: Inventory) -> Rights:
+def _read_upcoming_rights(facts: Facts, file_settings: Settings, inventory: Inventory) -> Rights:
     """Return the rights that a node will grant after a restart, together with those after the next `apply`."""
     saved_settings = dict(facts.settings)
 
     # `apply` first resets whatever an earlier version of the file has set, and then adds the file's present settings.
     resets = dict.fromkeys(facts.from_file, "")
-    applied_settings = saved_settings | resets | file_settings
+    applied_settings = Settings(saved_settings) | resets | file_settings
 
     after_restart = _read_rights(saved_settings, advertised=(), inventory=inventory)
     after_apply = _read_rights(applied_settings, advertised=(), inventory=inventory)

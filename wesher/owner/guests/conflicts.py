@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from privhelper.addressing import Network
 from wesher.common.config.changes import SETTABLE
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
 from wesher.common.rpc.protocol import Facts, Guest
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Name
 from wesher.owner.guests.changes import find_heir
 from wesher.owner.guests.history import GuestHistory

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from wesher.common.access.exit_filter import ExitFilter
-from wesher.common.access.rules import ALL_TRAFFIC, Ports, intersect_ports
 from wesher.common.config.options import join_ports
 from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.policy.ports import ALL_TRAFFIC, Ports, intersect_ports
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner.guests.rights import ServedGuest

@@ -12,11 +12,11 @@ from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from privhelper.rules import matches_name
-from wesher.common.access.exit_filter import ExitFilter, PublicAddress
-from wesher.common.access.policy import describe_ports
-from wesher.common.access.rules import ALL_TRAFFIC, Rules, intersect_ports, is_wide_open, subtract_ports
+from wesher.common.access.rules import Rules, is_wide_open
 from wesher.common.config.options import NO_RULES, describe_value
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
+from wesher.common.policy.ports import ALL_TRAFFIC, describe_ports, intersect_ports, subtract_ports
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner.guests.changes import GuestChange
 

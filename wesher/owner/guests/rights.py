@@ -8,10 +8,10 @@ from typing import NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AcceptedSubnet
 from wesher.common.config.guests import parse_guests
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS
 from wesher.common.rpc.protocol import Facts, Guest
-from wesher.common.service.instance import Settings
 
 
 class ServedGuest(NamedTuple):

@@ -14,11 +14,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
+from wesher.common.config.settings import Settings
 from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import process, terminal
 from wesher.owner.remote.connection import (

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.expiry import format_expiry
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.rpc.protocol import Guest, Member
-from wesher.common.service.instance import Settings
 from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import escape_name, format_duration, shorten
 from wesher.owner.commands import census

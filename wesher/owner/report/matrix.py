@@ -19,9 +19,10 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.common.access.policy import parse_rules
-from wesher.common.access.rules import ALL_TRAFFIC, Ports, find_closed_ports, subtract_ports
+from wesher.common.access.rules import find_closed_ports
 from wesher.common.config.options import NOBODY
 from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS
+from wesher.common.policy.ports import ALL_TRAFFIC, Ports, subtract_ports
 from wesher.owner.commands.members import Finding, Verdict
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, read_settings_in_force
 from wesher.owner.report.devices import Device, Mesh, group_by

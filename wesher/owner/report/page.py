@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
 
-from wesher.common.access.rules import ALL_TRAFFIC
 from wesher.common.output.messages import CommandError
 from wesher.common.output.secret import make_output_private
+from wesher.common.policy.ports import ALL_TRAFFIC
 from wesher.common.wording.text import abbreviate_list, shorten
 from wesher.owner.commands.status import Survey, take_survey
 from wesher.owner.local.project import Project

@@ -146,7 +146,7 @@ def _find_missing_rule(file: MeshFile, question: Question, name: Name) -> Diagno
 
     values = {"name": name, "other_name": question.source, "target": question.target, "rule": describe_value((wanted,))}
     for section in file.sections:
-        denied = [rule for kind, rule in section.assertions if kind == "must-deny"]
+        denied = [rule.to_rule() for kind, rule in section.assertions if kind == "must-deny"]
         if denied and matches(section.patterns, name.raw) and allows_any(denied, question.source.raw, wanted):
             return Fault.FILE_DENIES(**values, section=f'"{section.title}"')
     return Fault.FILE_LACKS_RULE(**values)

@@ -14,8 +14,9 @@ from wesher.admin.joining.pod import write_pod_files
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation, TokenContact
 from wesher.common.config.options import Contact
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
-from wesher.common.service.instance import Settings, read_variables
+from wesher.common.service.instance import read_variables
 
 OWNER, OTHER = Owner(), Owner(bytes(32))
 RULES = {"WESHER_ALLOW": "none"}

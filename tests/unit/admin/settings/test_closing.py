@@ -14,9 +14,9 @@ from wesher.admin.settings.clients import Client
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import SettingsPlan
 from wesher.common.config.changes import check_settings, list_changes
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
 from wesher.common.service import running_helper
-from wesher.common.service.instance import Settings
 from wesher.common.service.systemd import Service
 from wesher.common.wording.text import Name
 

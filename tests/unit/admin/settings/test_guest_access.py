@@ -9,7 +9,7 @@ import pytest
 from wesher.admin.settings import access
 from wesher.admin.settings.clients import Client
 from wesher.common.config.options import parse_access_rules
-from wesher.common.service.instance import Settings
+from wesher.common.config.settings import Settings
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import NAMES_PORT
 

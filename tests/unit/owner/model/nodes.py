@@ -41,10 +41,11 @@ from wesher.cli.internal import rpc
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config import options
 from wesher.common.config.changes import BY_VARIABLE, apply_changes
+from wesher.common.config.settings import Settings
 from wesher.common.host import addresses, files, release, signals
 from wesher.common.rpc import protocol
 from wesher.common.service import instance, running_helper, systemd
-from wesher.common.service.instance import Settings, read_variables
+from wesher.common.service.instance import read_variables
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording import advice
 from wesher.common.wording.text import Name
@@ -278,7 +279,7 @@ class Node(FakeHost):
 
     # --- wg and wg-quick
 
-    def run_program(self, *command: str, given: str = "") -> str:  # noqa: PLR0912 - one case for each command
+    def run_program(self, *command: str, given: str = "") -> str:
         match command:
             case ("wg", "genkey"):
                 return make_guest_key(next(_host.counter))

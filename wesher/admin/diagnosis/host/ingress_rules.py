@@ -13,13 +13,14 @@ from privhelper.addressing import Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.common.access.ingress import Firewall, Ingress, Manager, Severity
 from wesher.common.access.policy import parse_rules, restrict_to_subnet
-from wesher.common.access.rules import ALL_PORTS, Ports, Rules, intersect_ports, subtract_ports
+from wesher.common.access.rules import Rules
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, list_admitted, parse_guests, select_guest_nets
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes, parse_overlay_net
+from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text
 from wesher.common.host.users import has_capability
-from wesher.common.service.instance import Settings
+from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
 from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.exits import read_exits

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address
 from typing import Final
 
-from wesher.common.access.exit_filter import ExitFilter, PublicAddress
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import Rules
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
 from wesher.common.rpc.protocol import Done, Facts, FilterExit
-from wesher.common.service.instance import Settings
 from wesher.common.wire.endpoint import is_private
 from wesher.owner import terminal
 from wesher.owner.commands.guests.serving import make_change_table
@@ -106,7 +106,7 @@ class Exits:
 
         sightings = {}
         for name in dict.fromkeys((*inventory.nodes, *written)):
-            settings = self.file.select_written(name)
+            settings = dict(self.file.select_written(name))
             candidates = [*looked_up.get(name, ()), *map(str, written.get(name, ()))]
             rules = None
             if self._has_answered(name, facts):

@@ -16,11 +16,11 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.config.changes import SETTABLE
 from wesher.common.config.guests import MAX_GUESTS, select_guest_nets
 from wesher.common.config.options import describe_value
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import GUESTS
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Done, Facts, Guest, RetireGuests
-from wesher.common.service.instance import Settings
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census

@@ -10,18 +10,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.rules import matches_name
-from wesher.common.access.narrowing import narrow, only_closes
-from wesher.common.access.policy import parse_rules
 from wesher.common.config.changes import check_changes
 from wesher.common.config.options import is_open_to
+from wesher.common.config.settings import Settings
+from wesher.common.policy.narrowing import narrow, only_closes
 
 OFFICE = {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1"}
-OWNER = {"WESHER_OWNER": "AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"}
-GUESTS = {
-    "WESHER_ALLOW": "anna:22",
-    "WESHER_GUESTS": "anna=172.27.80.2,bob=172.27.80.3",
-    "WESHER_ACCEPT_ROUTES": "192.168.9.0/24,172.27.80.0/22=hub1",
-}
+OWNER = Settings({"WESHER_OWNER": "AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"})
+GUESTS = Settings(
+    {
+        "WESHER_ALLOW": "anna:22",
+        "WESHER_GUESTS": "anna=172.27.80.2,bob=172.27.80.3",
+        "WESHER_ACCEPT_ROUTES": "192.168.9.0/24,172.27.80.0/22=hub1",
+    }
+)
 
 rule = st.builds(
     "{}{}{}".format,
@@ -33,7 +35,7 @@ rules = st.just("none") | st.lists(rule, max_size=3).map(",".join)
 
 
 def list_open(text: str) -> set[tuple[object, ...]]:
-    parsed = parse_rules(text)
+    parsed = Settings({"WESHER_ALLOW": text}).allow
     names = ("anna", "anna-mac", "web1", "web2", "db1", "other")
     targets = (None, ip_address("192.168.7.5"), ip_address("192.168.7.200"), ip_address("192.168.7.201"))
     return {
@@ -45,8 +47,8 @@ def list_open(text: str) -> set[tuple[object, ...]]:
 
 @given(rules, rules)
 def test_the_narrowed_rules_allow_exactly_what_both_do_and_a_node_takes_them_as_closing(old: str, new: str) -> None:
-    present = {**OWNER, **OFFICE, "WESHER_ALLOW": old}
-    changes = narrow(present, {**present, "WESHER_ALLOW": new, "WESHER_MTU": "1380"})
+    present = OWNER | OFFICE | {"WESHER_ALLOW": old}
+    changes = narrow(present, present | {"WESHER_ALLOW": new, "WESHER_MTU": "1380"})
     narrowed = present | changes
 
     assert list_open(narrowed["WESHER_ALLOW"]) == list_open(old) & list_open(new)
@@ -57,7 +59,7 @@ def test_the_narrowed_rules_allow_exactly_what_both_do_and_a_node_takes_them_as_
 
 @given(rules, rules)
 def test_no_change_that_opens_anything_counts_as_closing(old: str, new: str) -> None:
-    if only_closes({"WESHER_ALLOW": old}, {"WESHER_ALLOW": new}):
+    if only_closes(Settings({"WESHER_ALLOW": old}), Settings({"WESHER_ALLOW": new})):
         assert list_open(new) <= list_open(old)
 
 
@@ -80,7 +82,7 @@ def test_a_guest_only_stays_under_its_name_and_address_and_its_network_goes_with
 
 
 def test_a_dropped_subnet_takes_its_rules_with_it_and_never_turns_filtering_off() -> None:
-    present = {**OWNER, **OFFICE, "WESHER_ALLOW": "anna:192.168.7.0/24"}
+    present = OWNER | OFFICE | {"WESHER_ALLOW": "anna:192.168.7.0/24"}
     assert narrow(present, OWNER) == {"WESHER_ROUTES": "", "WESHER_ALLOW": "none"}
 
 
@@ -89,6 +91,7 @@ def test_a_dropped_subnet_takes_its_rules_with_it_and_never_turns_filtering_off(
     [
         {"WESHER_MTU": "1380"},
         {"WESHER_ALLOW": ""},
+        {"WESHER_GUESTS": "bob=172.27.80.3"},  # the rule for anna would then admit a node of that name
         {"WESHER_GUESTS": "anna=172.27.80.3"},
         {"WESHER_ACCEPT_ROUTES": "172.27.80.0/22=hub1"},
         {"WESHER_ACCEPT_ROUTES": "192.168.9.0/24,172.27.80.0/22"},
@@ -100,9 +103,9 @@ def test_any_other_change_gets_an_ordinary_trial(change: dict[str, str]) -> None
 
 
 def test_only_the_networks_that_may_enter_both_before_and_after_are_kept() -> None:
-    present = {"WESHER_FORWARD_FROM": "192.168.7.0/24,192.168.8.0/24"}
-    wanted = {"WESHER_FORWARD_FROM": "192.168.7.0/25,192.168.9.0/24"}
-    narrowed = narrow(present, wanted)
+    present = Settings({"WESHER_FORWARD_FROM": "192.168.7.0/24,192.168.8.0/24"})
+    wanted = Settings({"WESHER_FORWARD_FROM": "192.168.7.0/25,192.168.9.0/24"})
+    narrowed = Settings(narrow(present, wanted))
     assert narrowed == {"WESHER_FORWARD_FROM": "192.168.7.0/25"}
-    assert [only_closes(present, new) for new in (narrowed, {}, wanted)] == [True, True, False]
+    assert [only_closes(present, new) for new in (narrowed, Settings(), wanted)] == [True, True, False]
     assert narrow(narrowed, present) == {}

@@ -11,10 +11,11 @@ from ipaddress import IPv4Address
 from typing import Annotated, Final
 
 from privhelper.addressing import Address
-from privhelper.options import AccessRule
-from wesher.common.access.rules import ALL_TRAFFIC, Ports, find_closed_ports, subtract_ports
 from wesher.common.config.options import parse_access_rules, parse_port
 from wesher.common.parsing.fields import make_pattern_validator
+from wesher.common.policy.grants import FromGuest, Target
+from wesher.common.policy.policy import Policy
+from wesher.common.policy.ports import ALL_TRAFFIC, Ports, subtract_ports
 
 DEFAULT_PUBLIC_PORTS: Final = ((80, 80), (443, 443))
 
@@ -48,7 +49,7 @@ class ExitFilter:
 
     def find_open_ports(self, guest: str) -> dict[IPv4Address, Ports]:
         """Return what the guest of this name reaches at each of the addresses. Port 0 stands for the protocols other
-        than TCP and UDP, as in rules.py."""
+        than TCP and UDP, as in ports.py."""
         open_ports: dict[IPv4Address, Ports] = {}
         for entry in self.entries:
             closed_ports = _find_closed_ports(entry.allow, entry.public_ports, guest)
@@ -70,10 +71,10 @@ class ExitFilter:
         return f"{address} ({', '.join(nodes)})"
 
 
-_parse_rules: Final = lru_cache(maxsize=256)(parse_access_rules)
+_parse_rules: Final = lru_cache(maxsize=256)(Policy.parse)
 
 
 @lru_cache(maxsize=4096)  # most nodes share their rules with others
 def _find_closed_ports(allow: str, public_ports: Ports, guest: str) -> Ports:
-    closed_ports = find_closed_ports(_parse_rules(allow), guest, AccessRule(""))
+    closed_ports = _parse_rules(allow).find_closed_ports(FromGuest(guest), Target())
     return subtract_ports(closed_ports, public_ports)

@@ -1,0 +1,112 @@
+"""The terms of a question about access: may this *source* reach that *target*? A *grant* says that some may."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address, Network
+from privhelper.options import AccessRule
+from wesher.common.config.options import describe_value, parse_access_rule
+from wesher.common.policy.ports import ALL_TRAFFIC, Ports, describe_ports, intersect_ports
+
+
+@dataclass(frozen=True, slots=True)
+class FromNode:
+    """The node with this name, or all the nodes that match this pattern."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class FromGuest:
+    """The guest that the receiving node knows by this name."""
+
+    name: str
+
+
+Source = FromNode | FromGuest
+"""A node and a guest may have the same name without having the same rights, so a source says which it is."""
+
+STRANGER: Final = FromNode("")
+"""A sender without a name, such as a host in a subnet. No rule admits it, not even `*`."""
+
+
+def contains(outer: Network, inner: Network) -> bool:
+    return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
+
+
+class Target(NamedTuple):
+    """Some ports at a `destination`, which is part of a subnet.
+
+    In a grant, a missing destination means the node and all its subnets. In a question, it means the node itself.
+    """
+
+    ports: Ports = ALL_TRAFFIC
+    destination: Network | None = None
+
+    @classmethod
+    def at(cls, port: int, address: Address | None = None) -> Target:
+        """Return one port of the node itself, or of the host at `address`."""
+        return cls(((port, port),), None if address is None else ip_network(address))
+
+    @property
+    def has_all_ports(self) -> bool:
+        return self.ports == ALL_TRAFFIC
+
+    def applies_to(self, destination: Network | None) -> bool:
+        """Return whether this target's destination includes all of that one."""
+        if self.destination is None:
+            return True
+        return destination is not None and contains(self.destination, destination)
+
+    def intersect(self, other: Target) -> Target | None:
+        """Return what the two targets have in common, or None if that is nothing."""
+        if self.applies_to(other.destination):  # if two networks overlap, one contains the other
+            destination = other.destination
+        elif other.applies_to(self.destination):
+            destination = self.destination
+        else:
+            return None
+
+        if other.has_all_ports:
+            return Target(self.ports, destination)
+        if self.has_all_ports:
+            return Target(other.ports, destination)
+        ports = intersect_ports(self.ports, other.ports)
+        return Target(ports, destination) if ports else None
+
+    def __str__(self) -> str:
+        """Return words such as `ports 80, 443 of 192.168.7.0/24`."""
+        text = describe_ports(self.ports)
+        return text if self.destination is None else f"{text} of {self.destination}"
+
+
+class Grant(NamedTuple):
+    """Whoever has one of the `names`, or matches one that ends in `*`, may reach the `target`. Names are lower case."""
+
+    names: tuple[str, ...]
+    target: Target = Target()
+
+    @classmethod
+    def of(cls, rule: AccessRule) -> Grant:
+        names = tuple(name for name in rule.names if name)
+        return cls(names, Target(rule.ports or ALL_TRAFFIC, rule.destination))
+
+    @classmethod
+    def parse(cls, text: str) -> Grant:
+        """Read one access rule. Raises ValueError if it is invalid."""
+        return cls.of(parse_access_rule(text))
+
+    def to_rule(self) -> AccessRule:
+        ports = () if self.target.has_all_ports else self.target.ports
+        return AccessRule("+".join(self.names), ports, self.target.destination)
+
+    def with_names(self, names: Iterable[str]) -> Grant:
+        return Grant(tuple(names), self.target)
+
+    def __str__(self) -> str:
+        """Return the grant as it is written in `allow`."""
+        return describe_value((self.to_rule(),))

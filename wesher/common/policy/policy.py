@@ -1,0 +1,346 @@
+"""What one node lets in.
+
+This is the only code that evaluates access rules. `plan`, `access`, `why`, the report, the assertions and the lock-out
+guard all ask it, and launcher/wireguard/access_table.py and gateway/rules.py compile its grants for the kernel.
+tests/contract/test_policy.py sends packets through those tables to hold them all to one answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+
+from privhelper.addressing import Address, Network
+from privhelper.options import AcceptedSubnet, AccessRule
+from privhelper.rules import matches_name
+from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
+from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
+from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.settings import Settings
+from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
+from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, merge_ports, subtract_ports
+
+
+@dataclass(frozen=True, eq=False)
+class Policy:
+    """The four settings that decide what a node lets in, and what follows from them.
+
+    rules      `allow`. Without any, the node doesn't filter.
+    guests     `guests`: the names by which the node knows the guests' addresses
+    subnets    `routes`: where the node forwards to, as a gateway
+    accepted   `accept-routes`: the subnets that it reaches through other nodes, and from which it takes packets
+    """
+
+    rules: tuple[AccessRule, ...] = ()
+    guests: tuple[GuestAddress, ...] = ()
+    subnets: tuple[Network, ...] = ()
+    accepted: tuple[AcceptedSubnet, ...] = ()
+
+    @classmethod
+    def of(cls, settings: Settings) -> Policy:
+        """Return the policy of a node with these settings. Invalid rules admit nobody."""
+        return _share_policy(*map(settings.get_explicit, ("allow", "guests", "routes", "accept-routes")))
+
+    @classmethod
+    def parse(cls, allow: str) -> Policy:
+        """Return a policy with only rules, from the value of `allow`. Raises ValueError if that is invalid."""
+        return cls(parse_access_rules(allow) if allow else ())
+
+    @classmethod
+    def granting(cls, grants: Iterable[Grant]) -> Policy:
+        """Return a policy that allows these grants, and nothing else."""
+        rules = dict.fromkeys(grant.to_rule() for grant in grants if grant.names)
+        return cls(tuple(rules) or (NOBODY,))
+
+    def format_rules(self) -> str:
+        """Return the value of `allow`."""
+        return describe_value(self.rules)
+
+    # --- Who is who
+
+    @cached_property
+    def guest_names(self) -> frozenset[str]:
+        return frozenset(guest.name for guest in self.guests)
+
+    @cached_property
+    def guests_by_address(self) -> Mapping[Address, str]:
+        return {guest.address: guest.name for guest in self.guests}
+
+    @cached_property
+    def guest_nets(self) -> Sequence[Network]:
+        """The advertised and accepted subnets that contain a guest."""
+        return select_guest_nets([*self.subnets, *(route.network for route in self.accepted)], self.guests)
+
+    def interpret(self, name: str) -> Source:
+        """Return whom a name in the rules stands for: the guest that has it or, if there is none, a node."""
+        return FromGuest(name) if name in self.guest_names else FromNode(name)
+
+    def identify(self, address: Address, via: str | None = None) -> Source | None:
+        """Return as whom the rules judge a packet from a subnet, or None if no tunnel takes it.
+
+        `via` is the gateway that has sent the packet, if that is known.
+        """
+        if not self.accepts(address, via):
+            return None
+        name = self.guests_by_address.get(address)
+        return STRANGER if name is None else FromGuest(name)
+
+    # --- Routes
+
+    def advertises(self, address: Address) -> bool:
+        return any(address in subnet for subnet in self.subnets)
+
+    def accepts(self, address: Address, via: str | None = None) -> bool:
+        """Return whether the node exchanges packets with `address` through the gateway `via`, or through any."""
+        gateways = self.list_gateways(address)
+        if via is None or not gateways:
+            return bool(gateways)
+        return matches_name(gateways, via)
+
+    def list_gateways(self, address: Address) -> list[str]:
+        """Return the patterns of the nodes that may be this node's gateway to `address`."""
+        patterns: list[str] = []
+        for route in self.accepted:
+            if address in route.network:
+                patterns += route.gateways or ["*"]
+        return patterns
+
+    def find_route(self, address: Address) -> Network | None:
+        """Return the accepted or advertised subnet that contains `address`, if there is one."""
+        for subnet in (*(route.network for route in self.accepted), *self.subnets):
+            if address in subnet:
+                return subnet
+        return None
+
+    # --- What is open
+
+    @property
+    def is_filtering(self) -> bool:
+        return bool(self.rules)
+
+    @cached_property
+    def is_wide_open(self) -> bool:
+        """Whether every node reaches every port. A rule such as `*` opens as much as having no rules does."""
+        return self.allows(FromNode("*"), Target(ALL_PORTS))
+
+    @cached_property
+    def grants(self) -> Sequence[Grant]:
+        """One grant for each rule. A node without rules has the grant `*`, and one with `allow=none` has none."""
+        if not self.rules:
+            return [Grant(("*",))]
+        return [Grant.of(rule) for rule in self.rules if rule != NOBODY]
+
+    @cached_property
+    def node_rules(self) -> tuple[AccessRule, ...]:
+        """The rules for the helper, which only deals with nodes. They lack the guests' names."""
+        return leave_out_guests(self.rules, self.guests)
+
+    @cached_property
+    def node_grants(self) -> Sequence[Grant]:
+        """The `grants` as they apply to nodes, in the same order. One that only names guests is left without names."""
+        return [grant.with_names(name for name in grant.names if name not in self.guest_names) for grant in self.grants]
+
+    @cached_property
+    def _positions_for_nodes(self) -> PatternIndex[int]:
+        return PatternIndex((grant.names, position) for position, grant in enumerate(self.node_grants))
+
+    @cached_property
+    def _positions_for_guests(self) -> PatternIndex[int]:
+        return PatternIndex((grant.names, position) for position, grant in enumerate(self.grants))
+
+    def list_grants(self, source: Source) -> list[Grant]:
+        """Return the `grants` that admit `source`. A node gains nothing by taking a guest's name."""
+        if source == STRANGER and self.is_filtering:
+            return []
+        index = self._positions_for_guests if isinstance(source, FromGuest) else self._positions_for_nodes
+        return [self.grants[position] for position in index.find(source.name)]
+
+    def list_targets(self, source: Source) -> list[Target]:
+        """Return what the rules open to `source`, without repetitions."""
+        return list(dict.fromkeys(grant.target for grant in self.list_grants(source)))
+
+    def admits(self, source: Source) -> bool:
+        """Return whether anything is open to `source`."""
+        return bool(self.list_grants(source))
+
+    def select_admitted(self, guests: Iterable[GuestAddress]) -> list[GuestAddress]:
+        return [guest for guest in guests if self.admits(FromGuest(guest.name))]
+
+    def group_by_grant(self, sources: Iterable[Source]) -> list[tuple[Grant, list[Source]]]:
+        """Return each of the `grants`, with those of the `sources` that it admits."""
+        admitted: list[list[Source]] = [[] for _ in self.grants]
+        for source in sources:
+            if source == STRANGER and self.is_filtering:
+                continue
+            index = self._positions_for_guests if isinstance(source, FromGuest) else self._positions_for_nodes
+            for position in index.find(source.name):
+                admitted[position].append(source)
+        return list(zip(self.grants, admitted, strict=True))
+
+    def find_closed_ports(self, source: Source, target: Target) -> Ports:
+        """Return the ports of `target` that are closed to `source` at any address of its destination."""
+        return _find_uncovered(target, self.list_targets(source))
+
+    def find_open_ports(self, source: Source, destination: Network | None = None) -> Ports:
+        """Return the ports that are open to `source` on the node itself, or at every address of `destination`."""
+        return subtract_ports(ALL_TRAFFIC, self.find_closed_ports(source, Target(ALL_TRAFFIC, destination)))
+
+    def allows(self, source: Source, target: Target) -> bool:
+        """Return whether `source` reaches all of `target`."""
+        return not self.find_closed_ports(source, target)
+
+    def allows_any(self, source: Source, target: Target) -> bool:
+        """Return whether `source` reaches any part of `target`. Without a destination, the subnets count too."""
+        return any(target.intersect(granted) for granted in self.list_targets(source))
+
+    @cached_property
+    def exposed_ports(self) -> Ports:
+        """The ports of the node itself that are open to anybody at all."""
+        ports: list[tuple[int, int]] = []
+        for grant in self.grants:
+            if grant.target.destination is None:
+                ports += grant.target.ports
+        return merge_ports(ports)
+
+    def restrict_to(self, subnet: Network) -> Policy:
+        """Return what this node, as a gateway, lets into `subnet`. Each grant has a destination within that."""
+        grants = []
+        for grant in self.grants:
+            if target := grant.target.intersect(Target(ALL_TRAFFIC, subnet)):
+                grants.append(Grant(grant.names, target))
+        return replace(self, rules=Policy.granting(grants).rules)
+
+    # --- Changes
+
+    def list_gains(self, since: Policy) -> list[Grant]:
+        """Return what this policy allows and the earlier one didn't, as grants with only those names and ports.
+
+        A name that is no longer a guest's counts, because a node of that name now gets the guest's rights. For the
+        guests that are new, see `list_guest_gains`. To get the losses, swap the two policies.
+        """
+        if since is self:
+            return []
+
+        gains = []
+        unchanged_grants = set(since.grants) if since.guest_names <= self.guest_names else set()
+        for grant in self.grants:
+            if grant in unchanged_grants:
+                continue
+            names_by_ports: dict[Ports, list[str]] = {}
+            for name in grant.names:
+                if ports := since.find_closed_ports(self.interpret(name), grant.target):
+                    names_by_ports.setdefault(ports, []).append(name)
+            for ports, names in names_by_ports.items():
+                gains.append(Grant(tuple(names), Target(ports, grant.target.destination)))
+        return gains
+
+    def list_guest_gains(self, since: Policy) -> dict[Target, list[str]]:
+        """Return what this policy opens to its guests and the earlier one didn't, each with the guests that gain it.
+
+        A guest that is new, or has a new address, gains all that the rules give its name.
+        """
+        known_guests = set(since.guests)
+        have_rules_changed = since.rules != self.rules
+
+        names_by_target: dict[Target, list[str]] = {}
+        for guest in self.guests:
+            source = FromGuest(guest.name)
+            is_new = guest not in known_guests
+            if not is_new and not have_rules_changed:
+                continue
+            gained_targets = []
+            for target in self.list_targets(source):
+                ports = merge_ports(target.ports) if is_new else since.find_closed_ports(source, target)
+                if ports:
+                    gained_targets.append(Target(ports, target.destination))
+            for target in dict.fromkeys(gained_targets):
+                names_by_target.setdefault(target, []).append(guest.name)
+        return names_by_target
+
+    def turns_filtering_off(self, since: Policy) -> bool:
+        """Return whether the change from the earlier policy removes the last rule, or opens every port to every node.
+
+        Removing the rule `*` counts too, because even that keeps out the hosts that go around the tunnels.
+        """
+        if not since.is_filtering:
+            return False
+        return not self.is_filtering or (self.is_wide_open and not since.is_wide_open)
+
+    def without_names(self, names: Collection[str]) -> Policy:
+        """Return the policy with these names struck from its rules. Patterns that match them stay."""
+        if not self.is_filtering:
+            return self
+        grants = [grant.with_names(name for name in grant.names if name not in names) for grant in self.grants]
+        return replace(self, rules=Policy.granting(grants).rules)
+
+    def intersect(self, wanted: Policy) -> Policy:
+        """Return a policy that allows only what both do, with the guests that both have, and this one's routes.
+
+        The `wanted` rules keep their form as far as possible. A guest that is dropped is also struck from the rules,
+        where its name would otherwise admit a node.
+        """
+        wanted_guests = set(wanted.guests)
+        guests = tuple(guest for guest in self.guests if guest in wanted_guests)
+        dropped_names = self.guest_names.difference(guest.name for guest in guests)
+
+        if not wanted.is_filtering:
+            return replace(self.without_names(dropped_names), guests=guests)
+        wanted = wanted.without_names(dropped_names)
+        if not self.is_filtering:
+            return replace(self, rules=wanted.rules, guests=guests)
+
+        common_grants = []
+        for grant in wanted.grants:
+            # The names that lose nothing stay together in one rule.
+            covered_names = {name for name in grant.names if self.allows(self.interpret(name), grant.target)}
+            common_grants.append(grant.with_names(name for name in grant.names if name in covered_names))
+
+            other_names = [name for name in grant.names if name not in covered_names]
+            if not other_names:
+                continue
+            for limit in self.grants:
+                if target := grant.target.intersect(limit.target):
+                    names = _intersect_patterns(other_names, limit.names)
+                    common_grants.append(Grant(tuple(name for name in names if name not in dropped_names), target))
+        return replace(self, rules=Policy.granting(common_grants).rules, guests=guests)
+
+
+@lru_cache(maxsize=1024)
+def _share_policy(allow: str, guests: str, routes: str, accept_routes: str) -> Policy:
+    """Return one object for all the nodes that have these settings, so that its indexes are only built once."""
+    settings = Settings().with_values(
+        {"allow": allow, "guests": guests, "routes": routes, "accept-routes": accept_routes}
+    )
+    subnets = tuple(route.network for route in settings.routes)
+    return Policy(settings.allow, settings.guests, subnets, settings.accept_routes)
+
+
+def _find_uncovered(wanted: Target, granted: Sequence[Target]) -> Ports:
+    """Return the ports of `wanted` that the `granted` targets leave closed at any address of its destination."""
+    open_ports: list[tuple[int, int]] = []
+    partial_targets = []
+    for target in granted:
+        if target.applies_to(wanted.destination):
+            open_ports += target.ports
+        elif wanted.applies_to(target.destination):
+            partial_targets.append(target)
+
+    ports = subtract_ports(wanted.ports, open_ports)
+    if not ports or not partial_targets or wanted.destination is None:
+        return ports
+
+    # Rules for the parts of a subnet may cover it together, so try each half on its own.
+    uncovered: list[tuple[int, int]] = []
+    for half in wanted.destination.subnets():
+        uncovered += _find_uncovered(Target(ports, half), partial_targets)
+    return merge_ports(uncovered)
+
+
+def _intersect_patterns(first: Sequence[str], second: Sequence[str]) -> list[str]:
+    """Return patterns for the names that both lists match. If two patterns overlap, one contains the other."""
+    in_first = PatternIndex([(first, True)])
+    in_second = PatternIndex([(second, True)])
+    patterns = [pattern for pattern in first if in_second.find(pattern)]
+    patterns += [pattern for pattern in second if in_first.find(pattern)]
+    return list(dict.fromkeys(patterns))
