@@ -95,6 +95,7 @@ _NAMES: Final[Mapping[str, Mapping[int, str]]] = {
     "command": _named(fcntl, "F_GETFD F_SETFD F_GETFL F_SETFL F_OFD_SETLK F_DUPFD_CLOEXEC"),
     "request": {
         **_named(termios, "TCGETS FIONBIO FIONREAD FIOCLEX"),
+        **_named(profiles, "TCGETS2"),
         **_named(
             profiles,
             "SIOCGIFCONF SIOCGIFFLAGS SIOCGIFNETMASK SIOCGIFMTU SIOCSIFMTU SIOCGIFINDEX TUNGETIFF TUNSETOFFLOAD",

@@ -58,6 +58,14 @@ _DEMO_SHELL: Final = "echo 'wesher status && wesher why node2 && wesher graph' |
 _ROWS: Final = "quick-start/reboot/server quick-start/reboot/all office/firewall-reload/gw1"
 _E2E: Final = _shard("full", "e2e", count=3, workers_per_cpu=3)  # live tests mostly wait
 _DEPLOY: Final = _shard("nightly", "deploy", count=3, workers_per_cpu=2)
+_SANDBOXED: Final = (
+    "tests/e2e/test_sandbox.py",
+    "tests/e2e/test_scenarios.py::test_three_nodes_become_a_mesh",
+    "tests/e2e/test_healing.py::test_a_node_resolves_a_contact_again_and_tries_all_its_addresses",
+    "tests/e2e/test_owner.py::test_a_node_joins_after_its_approval_and_not_before",
+)
+"""The tests in which the agent and the helper make the most use of the C library: files, threads, DNS and keys."""
+
 _SMALL_TIERS: Final = ("unit", "golden", "architecture", "fuzz", "tools")
 
 _DEFAULT: Final = {
@@ -75,6 +83,7 @@ _DEFAULT: Final = {
 
 _REST: Final = {
     **_E2E,
+    "libc": Part([f".ci/with-newest-libc dist/test.sh {' '.join(_SANDBOXED)} -m 'not nightly' -n {3 * _CPUS}"]),
     "vm": _select("full", "vm"),
     "sim": _select("full", "sim"),
 }

@@ -132,6 +132,7 @@ def expected_socket(profile: str, arguments: tuple[int, ...]) -> str:
 
 
 IOCTLS = (0x5401, 0x5421, 0x541B, 0x5451)  # TCGETS, FIONBIO, FIONREAD, FIOCLEX
+TCGETS2 = 0x802C542A
 OTHER_IOCTLS = (
     *(0, 0x5402, 0x5403, 0x5404, 0x540E, 0x5412, 0x5413, 0x5414, 0x541C, 0x541D, 0x5423, 0x5450, 0x5452, 0x5460),
     *(
@@ -169,7 +170,7 @@ def expected_ioctl(profile: str, arguments: tuple[int, ...]) -> str:
         return {0x8922: DONE}.get(arguments[1], CARRIED_OUT if arguments[1] in WIREGUARDS_IOCTLS else "ENOSYS")
     if profile == "LOG":  # a terminal must not be read, changed, or get input
         return CARRIED_OUT if arguments[1] == IOCTLS[2] else "ENOSYS"
-    if arguments[1] == IOCTLS[0]:
+    if arguments[1] in (IOCTLS[0], TCGETS2):
         return "ENOTTY"
     return CARRIED_OUT if arguments[1] in (*IOCTLS, *INTERFACES_ADDRESS[profile]) else KILLED
 
@@ -225,7 +226,7 @@ def list_expected_results(profile: str) -> Iterator[tuple[str, tuple[int, ...], 
     yield from {"WIREGUARD_GO": WIREGUARDS_OTHERS, "LOG": LOGS_OTHERS}.get(profile, ())
     for domain in (1, 2, 16, 40):
         yield "socketpair", (domain, 1, 0, 0), "ENOSYS" if profile in FOREIGN_PROGRAMS else "EAFNOSUPPORT"
-    for request in (*IOCTLS, *OTHER_IOCTLS, *WIREGUARDS_IOCTLS, 0x8922):
+    for request in (*IOCTLS, TCGETS2, *OTHER_IOCTLS, *WIREGUARDS_IOCTLS, 0x8922):
         arguments = (0, request, 0)
         yield "ioctl", arguments, expected_ioctl(profile, arguments)
     for command in (*range(17), 36, 37, 38, *range(1024, 1043), HIGH + 3):

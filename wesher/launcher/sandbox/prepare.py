@@ -50,9 +50,16 @@ class PreparedSandbox:
 
 
 def check_kernel_support(mode: str) -> None:
-    """Check that this kernel has seccomp and Landlock if `mode` is strict, and raise NoSandbox if it doesn't."""
+    """Check that this kernel has seccomp and Landlock, and that the seccomp filters suit the C library. Raises
+    NoSandbox if not, and `mode` is strict."""
     if mode != SANDBOX_STRICT:
         return
+    if not seccomp.has_glibc():
+        raise NoSandbox(
+            "the sandbox needs glibc, and this Python uses another C library, such as Alpine's musl; install wesher "
+            "from its .run file, which brings its own"
+        )
+
     layers = {"seccomp": seccomp.is_available(), "landlock": landlock.get_abi_version() > 0}
     for layer, is_available in layers.items():
         if not is_available:
@@ -63,8 +70,14 @@ def check_kernel_support(mode: str) -> None:
 
 
 def list_missing_features() -> list[str]:
-    """Return the parts of the sandbox that this kernel lacks."""
-    missing = seccomp.list_missing_features() if seccomp.is_available() else ["seccomp"]
+    """Return the parts of the sandbox that this kernel or C library lacks."""
+    if not seccomp.is_available():
+        missing = ["seccomp"]
+    elif not seccomp.has_glibc():
+        missing = ["seccomp (glibc)"]
+    else:
+        missing = seccomp.list_missing_features()
+
     if not users.is_mdwe_supported():
         missing.append(_MDWE)
     version = landlock.get_abi_version()
@@ -91,7 +104,7 @@ def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSand
         except OSError as error:
             _raise_if_strict(mode, "landlock", error)
             missing.append(f"landlock ({error.strerror})")
-    if seccomp.is_available():
+    if seccomp.is_available() and seccomp.has_glibc():
         try:
             program = seccomp.make_filter(profile)
         except OSError as error:

@@ -4,6 +4,9 @@ A call that matches no rule kills the process with SIGSYS. Calls that libraries 
 instead. The kernel compares arguments as 64-bit numbers and reads no memory, so no rule can check what a pointer points
 to. tests/hostile tries every system call number.
 
+The profiles of the agent and the helper are made for glibc, and .ci/with-newest-libc tries them with its latest
+version. musl's resolver needs bind(2), with which a hostile agent could take a port.
+
 wireguard-go, the shell and cat belong to other projects, and their calls change with each release. For them, an
 unmatched call fails with ENOSYS, and the program carries on as it would on an older kernel.
 """
@@ -98,7 +101,11 @@ _MEMORY: Final = (
 _STREAMS: Final = _make_rules("read readv write writev close lseek fstat")
 """Calls on a file descriptor that is already open."""
 
-_NO_TERMINAL: Final = _make_rules("ioctl", (1, "==", termios.TCGETS), error_number=errno.ENOTTY)  # for Python's open()
+TCGETS2: Final = 0x4030542A if os.uname().machine.startswith("mips") else 0x802C542A  # PowerPC only has TCGETS
+
+_NO_TERMINAL: Final = _make_rules_by_value("ioctl", 1, (termios.TCGETS, TCGETS2), error_number=errno.ENOTTY)
+"""Python's open() calls isatty(3), which uses TCGETS up to glibc 2.41, and TCGETS2 from then on."""
+
 _BLOCKING: Final = _make_rules_by_value("ioctl", 1, (termios.FIONBIO, termios.FIONREAD, termios.FIOCLEX))
 _FLAGS: Final = _make_rules_by_value("fcntl", 1, (fcntl.F_GETFD, fcntl.F_SETFD, fcntl.F_GETFL, fcntl.F_SETFL))
 

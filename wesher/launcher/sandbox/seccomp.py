@@ -64,6 +64,14 @@ def is_available() -> bool:
         return any(line.startswith("Seccomp:") for line in status)
 
 
+def has_glibc() -> bool:
+    """Return whether this Python runs on the C library that the profiles are made for."""
+    try:
+        return bool(os.confstr("CS_GNU_LIBC_VERSION"))
+    except (OSError, ValueError):
+        return False
+
+
 def make_filter(profile: Profile) -> int:
     """Return the file descriptor of the BPF program for `profile`. Raises OSError."""
     default_errno = next((rule.error_number for rule in profile if rule.syscall == ANY_OTHER), None)
