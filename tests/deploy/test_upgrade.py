@@ -43,6 +43,8 @@ every_way = pytest.mark.parametrize("way", [RUN, DEB, RPM], ids=lambda way: way.
 def node(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers], way: Way) -> Iterator[Machine]:
     with factory.machine(releases, layers(way)) as machine:
         start_pair(machine)
+        if way is RPM:  # the default from rpm 6 on, which refuses a package without a signature
+            machine.run_ok("sh", "-ec", "mkdir -p /etc/rpm; echo '%_pkgverify_level all' >/etc/rpm/macros.verify")
         yield machine
 
 

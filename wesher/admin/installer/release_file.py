@@ -30,7 +30,8 @@ _QUERY: Final = {
 }
 _INSTALL: Final = {
     "deb": ("dpkg", "--install"),
-    "rpm": ("rpm", "--upgrade", "--oldpackage", "--replacepkgs", "--nodeps"),  # it depends on nothing but /bin/sh
+    # The package depends on nothing but /bin/sh. rpm 6 demands a signature by default, but ours is on SHA256SUMS.
+    "rpm": ("rpm", "--upgrade", "--oldpackage", "--replacepkgs", "--nodeps", "--nosignature"),
 }
 
 
