@@ -38,6 +38,10 @@ RATE_LIMIT_S: Final = 32.0
 
 REFUSED: Final = re.compile("(?i)connection refused")
 
+_NOTICE: Final = re.compile(r"^(?:\*\* |Warning: Permanently added ).*\n?", re.MULTILINE)
+"""What ssh also logs in a login that succeeds: a new host key and, from OpenSSH 10.1 on, three lines about a key
+exchange that isn't post-quantum. The option that turns those off is an error in older versions."""
+
 _JUMP_HOST_PAUSE_S: Final = 7.0  # between failed logins to a jump host, which keeps us below the limit of ufw
 _PROMPT_TIMEOUT_S: Final = 300.0
 _MAX_LOG_BYTES: Final = 1 << 14
@@ -343,10 +347,10 @@ class Connection:
         return errors
 
     def read_log(self) -> str:
-        """Return the end of what ssh and its proxy have logged, or "" if there is no log."""
+        """Return the end of what ssh and its proxy have logged, without mere notices, or "" if there is no log."""
         with suppress(FileNotFoundError), open(self._log, "rb") as file:
             file.seek(max(0, os.path.getsize(self._log) - _MAX_LOG_BYTES))
-            return file.read(_MAX_LOG_BYTES).decode("latin-1")
+            return _NOTICE.sub("", file.read(_MAX_LOG_BYTES).decode("latin-1"))
         return ""
 
     def _make_command(self, *options: str) -> list[str]:
