@@ -1,4 +1,4 @@
-"""Parse and build DNS messages (RFC 1035) with dnspython, without I/O.
+"""Parse and build DNS messages (RFC 1035, with the EDNS of RFC 6891) with dnspython, without I/O.
 
 The data of a record never goes to dnspython's parsers. It imports those on first use, which the agent's sandbox
 forbids, and caches every pair of class and type that a hostile server makes up.
@@ -6,14 +6,15 @@ forbids, and caches every pair of class and type that a hostile server makes up.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from dns import flags, rcode, rdataclass, rdatatype, rrset
-from dns.exception import DNSException
+from dns.exception import DNSException, FormError
 from dns.message import Message, from_wire, make_query, make_response
-from dns.name import Name
+from dns.name import Name, from_text
 from dns.rdata import GenericRdata
 from dns.wire import Parser
 
@@ -23,17 +24,27 @@ ADDRESS_TYPES: Final = {4: rdatatype.A, 6: rdatatype.AAAA}  # by IP version
 
 _TTL_S: Final = 5  # short, because a node's address can change, and an answer costs next to nothing
 _MAX_ANSWERS_READ: Final = 128  # a message has room for thousands, each with a name that is slow to decompress
+_MAX_QUERY_RECORDS: Final = 4  # likewise; a real query has at most an SOA, an OPT and a signature
+_UDP_PAYLOAD_BYTES: Final = 1232  # what fits into IPv6's smallest MTU
 _QUESTION_COUNT: Final = slice(4, 6)
 _HEADER_BYTES: Final = 12
 
+_SOA_DATA: Final = b"\x09localhost\0\x06nobody\x07invalid\0" + struct.pack("!5I", 1, 3600, 1200, 604800, _TTL_S)
+"""The server, mailbox, serial number and timers of a zone that only exists here, as in RFC 6303. The last number says
+how long a negative answer may be cached."""
+
 
 class Query(NamedTuple):
-    """A standard query. `name` is in lower case, and has no final dot."""
+    """A standard query. `name` is in lower case, and has no final dot.
+
+    `error` is FORMERR or BADVERS if the records after the question call for that response, and otherwise NOERROR.
+    """
 
     name: str
     type: rdatatype.RdataType
     class_: rdataclass.RdataClass
     parsed: Message
+    error: rcode.Rcode = rcode.NOERROR
 
 
 class Response(NamedTuple):
@@ -44,6 +55,12 @@ class Response(NamedTuple):
     addresses: Sequence[Address] = ()
     has_alias: bool = False
     is_unknown_name: bool = False
+
+
+class _Record(NamedTuple):
+    type: int
+    ttl: int
+    data: bytes
 
 
 def parse_query(message: bytes) -> Query | None:
@@ -64,7 +81,33 @@ def parse_query(message: bytes) -> Query | None:
 
     labels = question.name.labels[:-1]  # the last one is the root's, and empty
     name = b".".join(label.replace(b".", b"\\.") for label in labels)
-    return Query(name.lower().decode("latin-1"), question.rdtype, question.rdclass, parsed)
+    query = Query(name.lower().decode("latin-1"), question.rdtype, question.rdclass, parsed)
+
+    try:
+        edns_flags = _read_edns_flags(message)
+    except DNSException:
+        return query._replace(error=rcode.FORMERR)
+    if edns_flags is None:
+        return query
+
+    parsed.use_edns(0, ednsflags=edns_flags & flags.DO)
+    version = edns_flags >> 16 & 0xFF
+    return query._replace(error=rcode.BADVERS) if version else query
+
+
+def _read_edns_flags(message: bytes) -> int | None:
+    """Return the version and flags in a query's OPT record, or None if it has none. Raises DNSException if it has
+    several, or if its records are malformed."""
+    parser = Parser(message)
+    _, _, question_count, *record_counts = parser.get_struct("!6H")
+    if sum(record_counts) > _MAX_QUERY_RECORDS:
+        raise FormError
+
+    records = _read_records(parser, question_count, sum(record_counts))
+    edns_flags = [record.ttl for record in records if record.type == rdatatype.OPT]
+    if len(edns_flags) > 1:
+        raise FormError
+    return edns_flags[0] if edns_flags else None
 
 
 def parse_response(query: Query, message: bytes) -> Response | None:
@@ -76,10 +119,12 @@ def parse_response(query: Query, message: bytes) -> Response | None:
         if message_id != query.parsed.id or not is_response or question_count > 1:
             return None
         if header_flags & flags.TC:  # truncated, perhaps in the middle of a record; the client has to ask again anyway
-            return Response(encode_response(query, flags.TC))
+            empty = _make_response(query)
+            empty.flags |= flags.TC
+            return Response(empty.to_wire())
 
-        records = list(_read_answers(parser, question_count, answer_count))
-        addresses = [ip_address(data) for kind, data in records if kind in ADDRESS_TYPES.values()]
+        records = list(_read_records(parser, question_count, min(answer_count, _MAX_ANSWERS_READ)))
+        addresses = [ip_address(record.data) for record in records if record.type in ADDRESS_TYPES.values()]
     except (DNSException, ValueError):
         return None
 
@@ -95,20 +140,20 @@ def parse_response(query: Query, message: bytes) -> Response | None:
         message,
         is_failure=is_error or is_referral,
         addresses=addresses,
-        has_alias=any(kind == rdatatype.CNAME for kind, _ in records),
+        has_alias=any(record.type == rdatatype.CNAME for record in records),
         is_unknown_name=code == rcode.NXDOMAIN,
     )
 
 
-def _read_answers(parser: Parser, question_count: int, answer_count: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the data of the first records in the answer section. Raises DNSException for a bad one."""
+def _read_records(parser: Parser, question_count: int, record_count: int) -> Iterator[_Record]:
+    """Skip the questions, and yield the records that follow. Raises DNSException for a bad one."""
     for _ in range(question_count):
         parser.get_name(decompress=True)
         parser.get_struct("!2H")  # type and class
-    for _ in range(min(answer_count, _MAX_ANSWERS_READ)):
+    for _ in range(record_count):
         parser.get_name(decompress=True)
-        kind, _class, _ttl, length = parser.get_struct("!2HIH")
-        yield kind, parser.get_bytes(length)
+        kind, _class, ttl, length = parser.get_struct("!2HIH")
+        yield _Record(kind, ttl, parser.get_bytes(length))
 
 
 def encode_query(name: str, version: int = 4, number: int = 0) -> bytes:
@@ -119,11 +164,33 @@ def encode_query(name: str, version: int = 4, number: int = 0) -> bytes:
         return b""
 
 
-def encode_response(query: Query, flags_and_code: int, addresses: Sequence[Address] = ()) -> bytes:
-    """Return a response with `addresses`, which must be of the type asked for."""
-    response = make_response(query.parsed, recursion_available=True)
-    response.flags |= flags_and_code
-    records = [GenericRdata(query.class_, query.type, address.packed) for address in addresses]
-    if records:
+def encode_response(
+    query: Query, code: rcode.Rcode = rcode.NOERROR, addresses: Sequence[Address] = (), *, zone: str | None = None
+) -> bytes:
+    """Return a response with `addresses`, which must be of the type asked for.
+
+    With a `zone`, where "" is the root, the response is authoritative. If it has no addresses, it then has the zone's
+    SOA record, without which a client can't cache it (RFC 2308).
+    """
+    response = _make_response(query)
+    response.set_rcode(code)
+    if zone is not None:
+        response.flags |= flags.AA
+
+    if addresses:
+        records = [GenericRdata(query.class_, query.type, address.packed) for address in addresses]
         response.answer.append(rrset.from_rdata_list(response.question[0].name, _TTL_S, records))
+    elif zone is not None:
+        soa = rrset.from_rdata(from_text(f"{zone}."), _TTL_S, GenericRdata(rdataclass.IN, rdatatype.SOA, _SOA_DATA))
+        is_asked_for = query.type == rdatatype.SOA and query.name == zone
+        section = response.answer if is_asked_for else response.authority
+        section.append(soa)
     return response.to_wire(want_shuffle=False)
+
+
+def _make_response(query: Query) -> Message:
+    """Return an empty response. It has an OPT record if the query has one, and repeats its DO flag (RFC 3225)."""
+    response = make_response(query.parsed, recursion_available=True)
+    if query.parsed.edns >= 0:
+        response.use_edns(0, ednsflags=query.parsed.ednsflags, payload=_UDP_PAYLOAD_BYTES)
+    return response
