@@ -12,8 +12,9 @@ _HEAD: Final = f"""\
 # Privileges of each process
 
 This page is generated from running processes, so don't edit it: run `{REWRITE}` as root instead.
-`tests/e2e/test_privileges.py` fails if it is out of date. [Attackers](attackers.md) explains what these privileges are
-worth to an attacker, and [Processes](../docs/internals/processes.md) what each file descriptor is for.
+`tests/e2e/test_privileges.py` fails if it is out of date. [Compromised processes](compromised-processes.md) explains
+what these privileges are worth to an attacker, and [Processes](../docs/internals/processes.md) what each file
+descriptor is for.
 
 The tables show wesher running as a single command, started by root, with `--sandbox strict`. They include wireguard-go,
 which runs only if the kernel has no WireGuard.

@@ -351,7 +351,7 @@ _VECTOR = struct.pack("PN", _AT, 8)
 ATTEMPTS = {
     attempt.name: attempt
     for attempt in (
-        # Allowed: security/attackers.md lists these actions.
+        # Allowed: security/compromised-processes.md lists these actions.
         Attempt("read /etc/hostname", open_file("/etc/hostname"), DONE),
         Attempt("read /etc/passwd", open_file("/etc/passwd"), DONE),
         Attempt("check that a program exists", stat_file("/usr/bin/env"), DONE),

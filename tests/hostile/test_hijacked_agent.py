@@ -1,6 +1,6 @@
 """Everything that a hijacked agent can do on this host, except messages to the helper.
 
-Only what security/attackers.md lists may be possible. The launcher, both processes and their sandboxes are real.
+Only what security/compromised-processes.md lists may be possible. The launcher, the processes and sandboxes are real.
 """
 
 from __future__ import annotations
