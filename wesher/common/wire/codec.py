@@ -1,7 +1,7 @@
 """Encode and decode single messages: a type byte and a struct (protocol 3.4).
 
 structs.py reads a struct in every form that Go accepts, and this module then validates the values that Go doesn't but
-should (protocol 8.1, rows 10 and 11). A bad push/pull entry is dropped on its own if the others are readable.
+should (protocol 8.1). A bad push/pull entry is dropped on its own if the others are readable.
 
 The names in ping, suspect and dead messages may be empty, as in Go. A ping without a name is for any node.
 """
