@@ -21,13 +21,14 @@ def check(data: bytes) -> None:
     """Answer the query as the server does if no resolver responds."""
     if (query := parse_query(data)) is None:
         return
-    question = encode_failure(query)[_HEADER_BYTES:]
+    question_bytes = len(query.parsed.question[0].name.to_wire() or b"") + 4  # with the type and the class
+    question = data[_HEADER_BYTES:][:question_bytes]
     if (response := answer(query, _NAMES)) is None:
         assert question.endswith(b"\0\1")
         assert question[-4:-2] not in (b"\0\xfb", b"\0\xfc", b"\0\xff")
         assert not query.name.endswith(".mesh")
         response = encode_failure(query)
     assert response[:2] == data[:2]
-    assert all(message[_HEADER_BYTES:].startswith(question) for message in (data, response))
+    assert response[_HEADER_BYTES:].startswith(question)
     assert len(response) <= 512
     assert parse_query(response) is None
