@@ -180,7 +180,7 @@ def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab
     mesh.sign("approve", "db2", keys)
     assert mesh.sign("revoke", "db2").returncode == 0  # which leaves the token valid
     mesh.admit(web, "web-a", token)
-    mesh.assert_refuses("revoke web-a", "wesher-owner revoke 'web-*'")
+    mesh.assert_refuses("revoke web-a", " revoke 'web-*'")
     assert {contact.name for contact in decode_token(mesh.invite()).contacts} == {"db1"}
 
 

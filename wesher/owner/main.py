@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, Final, NamedTuple, NoReturn
 
 import click
+from click.core import ParameterSource
 
 from privhelper.addressing import Address, Network
 from wesher.common.admission.grants import parse_expiry, parse_pattern
@@ -30,6 +31,7 @@ from wesher.owner.commands import upgrade as upgrading
 from wesher.owner.commands.guests import adding as guests
 from wesher.owner.commands.guests.new_key import replace_key
 from wesher.owner.commands.releases import is_release_file
+from wesher.owner.invocation import Invocation, set_invocation
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import STOP_SIGNALS
@@ -236,6 +238,9 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
     NODES are names, patterns such as 'web*', or groups such as @admins, and default to all. A HOST is an ssh
     destination where you can become root, `local` for this computer, or NAME=DESTINATION.
     """
+    is_default_file = context.get_parameter_source("path") is ParameterSource.DEFAULT
+    set_invocation(Invocation(cli.commands, mesh_file=None if is_default_file else path, key_file=key))
+
     key_path = _find_key_path(key)
     project = Project(path, OwnerKey(key_path))
     context.obj = project

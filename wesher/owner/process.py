@@ -84,7 +84,7 @@ def exchange(
             has_exited = child.poll() is not None
             was_any_ready = pipes.transfer(may_wait=not has_exited)
             if has_exited and not was_any_ready:  # we have read all that it wrote before it exited
-                return Outcome(child.returncode, bytes(pipes.output), pipes.errors.decode("latin-1"))
+                return Outcome(child.returncode, bytes(pipes.output), pipes.errors.decode(errors="replace"))
             if len(pipes.output) + len(pipes.errors) > max_bytes:
                 raise Unresponsive("it sends too much")
             if time.monotonic() > deadline or cancelled.is_set():
@@ -167,4 +167,4 @@ def run_on_terminal(command: Sequence[str]) -> Outcome:
         with suppress(OSError):
             keyboard = stack.enter_context(open("/dev/tty", "rb"))
         done = subprocess.run(command, stdin=keyboard, capture_output=True, check=False)  # noqa: S603
-    return Outcome(done.returncode, done.stdout, done.stderr.decode("latin-1"))
+    return Outcome(done.returncode, done.stdout, done.stderr.decode(errors="replace"))

@@ -1,8 +1,10 @@
 """Everything that the user of wesher-owner sees or types.
 
-rich passes escape sequences through and obeys [markup], so all text is cleaned here, and markup is off. What a node has
-said is held back until `show_remarks`, which a command that signs only reaches after its last question. Otherwise a
-node could pose a harmless question of its own, and let the answer fall on the real one.
+rich passes escape sequences through and obeys [markup], so all text is cleaned here, and markup is off. Any command in
+the text also gets the user's --file and --key here (invocation.py).
+
+What a node has said is held back until `show_remarks`, which a command that signs only reaches after its last question.
+Otherwise a node could pose a harmless question of its own, and let the answer fall on the real one.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import getpass
 import json
 import re
+import shutil
 import sys
 import termios
 import textwrap
@@ -26,6 +29,7 @@ from rich.text import Text
 from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import format_prose, has_colours, is_animated, measure_width, paint_labels
 from wesher.common.wording.text import Span, abbreviate_list, fold, replace_unprintable, shorten, wrap
+from wesher.owner.invocation import adapt_commands
 
 MAX_REMARKS: Final = 24  # per node and occasion
 _MAX_REMARK_CHARS: Final = 1000
@@ -74,7 +78,18 @@ def show_verbatim(*lines: str) -> None:
 
 
 def show_json(value: object) -> None:
-    show_verbatim(json.dumps(value))
+    print(json.dumps(_adapt_strings(value)), flush=True)  # which escapes all but printable ASCII
+
+
+def _adapt_strings(value: object) -> object:
+    """Return a JSON value with the user's options in the commands that its strings mention."""
+    if isinstance(value, str):
+        return adapt_commands(value)
+    if isinstance(value, dict):
+        return {key: _adapt_strings(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_adapt_strings(item) for item in value]
+    return value
 
 
 def say(*parts: Shown) -> None:
@@ -113,7 +128,7 @@ def show_remarks() -> None:
     remarks = []
     for text, speakers in _remarks.items():
         label = f"{abbreviate_list(list(speakers), 3)}:"
-        remarks.append((label, replace_unprintable(text)))
+        remarks.append((label, _prepare(text, sys.stderr)))
     _remarks.clear()
 
     indent = 2 + max((len(label) for label, _ in remarks), default=0)
@@ -126,6 +141,10 @@ def show_remarks() -> None:
 
 def _fold_remark(label: str, text: str, max_width: int | None) -> Iterator[str]:
     """Yield the lines of one remark. None is wider than `max_width`, or its overflow could pass for another node's."""
+    if max_width is not None:  # any character beyond ASCII may take two columns
+        wide_count = sum(not character.isascii() for character in text)
+        max_width = max(max_width - wide_count, max_width // 2)
+
     for line in wrap(text, max_width, label):
         pieces = [line]
         if max_width is not None and len(line) > max_width:  # `wrap` never breaks a command
@@ -150,43 +169,43 @@ def _fold_command(line: str, max_width: int) -> list[str]:
 
 
 def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
-    """Print the parts to `stream`, each in its own format, with all unprintable characters replaced."""
+    """Print the parts to `stream`, each in its own format."""
     for part in parts:
         if isinstance(part, str):
-            print(format_prose(replace_unprintable(part).rstrip(), stream), file=stream)
+            print(format_prose(_prepare(part, stream).rstrip(), stream), file=stream)
         elif isinstance(part, Verbatim):
-            stream.writelines(f"{replace_unprintable(line).rstrip()}\n" for line in part.lines)
+            stream.writelines(f"{_prepare(line, stream).rstrip()}\n" for line in part.lines)
         elif part.rows:
             console = _make_console(stream)
             with console.capture() as capture:
-                console.print(_render(part))
+                console.print(_render(part, stream))
             stream.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
     stream.flush()
 
 
+def _prepare(text: str, stream: TextIO) -> str:
+    """Return `text` with the user's options in its commands, and with `?` for each character that could harm a terminal
+    or that the stream's encoding lacks."""
+    text = replace_unprintable(adapt_commands(text))
+    encoding = stream.encoding or "utf-8"
+    return text.encode(encoding, "replace").decode(encoding)
+
+
 def _make_console(stream: TextIO) -> Console:
     """Return a console of rich that prints text literally, and that only folds lines on a terminal."""
-    is_terminal = stream.isatty()
-    if is_terminal:
-        width = measure_width(stream)
-        height = None
-    else:
-        width = _LOG_WIDTH_CHARS
-        height = 1  # any value will do; with both dimensions given, rich doesn't look for a terminal's size
-
     return Console(
         file=stream,
-        force_terminal=is_terminal,
+        force_terminal=stream.isatty(),
         color_system="auto" if has_colours(stream) else None,
-        width=width,
-        height=height,
+        width=measure_width(stream) or _LOG_WIDTH_CHARS,
+        height=shutil.get_terminal_size().lines,  # without it, rich takes any dumb terminal to have 80 columns
         markup=False,
         emoji=False,
         highlight=False,
     )
 
 
-def _render(table: Table) -> rich.table.Table:
+def _render(table: Table, stream: TextIO) -> rich.table.Table:
     """Convert a table for rich.
 
     A long cell folds within its column, so it is never cut short, and can't start a line as another node.
@@ -196,15 +215,15 @@ def _render(table: Table) -> rich.table.Table:
     for heading in headings:
         rendered.add_column(heading, overflow="fold")
     for row in table.rows:
-        rendered.add_row(*map(_render_cell, row))
+        rendered.add_row(*(_render_cell(cell, stream) for cell in row))
     return rendered
 
 
-def _render_cell(cell: object) -> Text:
+def _render_cell(cell: object, stream: TextIO) -> Text:
     if not isinstance(cell, Span):
         cell = Span(str(cell))
     text, colour = cell
-    return Text(replace_unprintable(text), style=colour or "")
+    return Text(_prepare(text, stream), style=colour or "")
 
 
 # --- Progress
@@ -226,7 +245,7 @@ class _Steps:
                 self._progress = _make_progress()
                 self._progress.start()
             progress = self._progress
-            task = progress.add_task(replace_unprintable(text))
+            task = progress.add_task(_prepare(text, sys.stderr))
 
         try:
             yield
@@ -296,7 +315,7 @@ def ask(question: str, *parts: Shown) -> bool:
         _write(screen, parts)
         # What has been typed so far may be the answer to a question that a server has faked.
         termios.tcflush(keyboard, termios.TCIFLUSH)
-        prompt = format_prose(f"{replace_unprintable(question)} [y/N]", screen)
+        prompt = format_prose(f"{_prepare(question, screen)} [y/N]", screen)
         print(prompt + " ", end="", file=screen, flush=True)
         return keyboard.readline().strip().lower() in ("y", "yes")
 

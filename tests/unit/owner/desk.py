@@ -6,12 +6,14 @@ import re
 import shlex
 import subprocess
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
 from tests.unit.owner.fake_hosts import NET, FakeHost, FakeNetwork
+from tests.unit.owner.printed_commands import check_and_shorten_commands
 from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.statements import Statements
 from wesher.common.mesh_file.inventory import OwnerEntry
@@ -69,7 +71,8 @@ class Desk:
         key = self.key.path if has_key else str(self.directory / self.user)
         status = run_command(["--file", str(self.file), "--key", key, *shlex.split(words)])
         out, err = self.capture.readouterr()
-        return Run(status, out, self._screen + err + out, self._asked)
+        shorten = partial(check_and_shorten_commands, mesh_file=str(self.file), key_file=key)
+        return Run(status, shorten(out), shorten(self._screen + err + out), list(map(shorten, self._asked)))
 
     def succeed(self, words: str) -> Run:
         done = self.run(words)

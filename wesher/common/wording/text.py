@@ -7,6 +7,7 @@ is printed, so a control character within a line is never one of ours.
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -24,12 +25,13 @@ _MAX_COLUMN_CHARS: Final = 64
 
 _COLUMN_GAP_CHARS: Final = 2  # the spaces that `format_table` puts between columns
 
-_UNPRINTABLE: Final = re.compile(r"[^ -~]")
+_BEYOND_PRINTABLE_ASCII: Final = re.compile(r"[^ -~]")
+_JOINERS: Final = "\u200c\u200d"  # invisible, but part of how Persian and Indic words are spelled
 _UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 
 _COMMAND: Final = (
     r"(?:\b(?:run|see|again|works)(?: (?:this|it|on)\b[^;:`]*)?: "
-    r"|: (?=sudo (?!is )|wesher-owner [a-z]|systemctl |ip -))"
+    r"|: (?=sudo (?!is )|wesher-owner [a-z-]|systemctl |ip -))"
     r"(.+?(?:;(?= (?:if|to|or|otherwise)\b)|$))"
 )
 """A message has its commands either in backticks, or after a colon at the end of a clause. This finds the latter."""
@@ -102,8 +104,13 @@ def colour_lines(texts: Iterable[str], colour: Colour | None) -> Iterator[Line]:
 
 
 def replace_unprintable(text: str) -> str:
-    """Replace everything but printable ASCII with `?`, for text that an attacker may control."""
-    return _UNPRINTABLE.sub("?", text)
+    """Replace with `?` whatever could control a terminal, start a line or reverse the order of a text. The letters of
+    every script stay, so use `escape_name` where two texts must not look alike."""
+    return _BEYOND_PRINTABLE_ASCII.sub(lambda match: match[0] if _is_harmless(match[0]) else "?", text)
+
+
+def _is_harmless(character: str) -> bool:
+    return character.isprintable() or character in _JOINERS or unicodedata.category(character) == "Zs"  # a space
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:

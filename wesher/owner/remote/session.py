@@ -349,7 +349,7 @@ class Session:
                 try:
                     results[name] = future.result()
                 except HostError as error:
-                    failures[name] = error
+                    failures[name] = error.adapt_commands(self.hosts[name].login)
         except BaseException:  # such as Ctrl-C, which the other threads don't see
             process.cancelled.set()
             raise

@@ -36,7 +36,7 @@ def strip_noise(done: Outcome) -> Outcome:
 
     If the command has never started, everything is kept, since it may say why.
     """
-    errors = _cut(done.errors.encode("latin-1")).decode("latin-1")
+    errors = _cut(done.errors.encode()).decode()
     return Outcome(done.status, _cut(done.output), errors)
 
 

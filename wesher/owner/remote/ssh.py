@@ -59,6 +59,11 @@ class HostError(Exception):
         super().__init__(" ".join(lines))
         self.lines = lines
 
+    def adapt_commands(self, login: Login) -> HostError:
+        """Make the commands in the `lines` act on the node's instance, and return the error."""
+        self.lines = tuple(map(login.adapt_commands, self.lines))
+        return self
+
 
 class NotInstalled(HostError):
     """wesher is certainly absent."""

@@ -14,6 +14,7 @@ from wesher.common.output.secret import make_output_private
 from wesher.common.policy.ports import ALL_TRAFFIC
 from wesher.common.wording.text import abbreviate_list, shorten
 from wesher.owner.commands.status import Survey, take_survey
+from wesher.owner.invocation import adapt_commands
 from wesher.owner.local.project import Project
 from wesher.owner.report.devices import Device, Level, Mesh, PathKind, group_by
 from wesher.owner.report.findings import judge
@@ -54,12 +55,13 @@ def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
+        finalize=lambda value: adapt_commands(value) if type(value) is str else value,  # Markup is left alone
     )
     templates.filters |= {"abbreviate": abbreviate_list, "shorten": shorten, "by_path": _group_by_path}
 
     mesh_map = draw_map(mesh)
     style = templates.get_template("page.css").render(cards=mesh_map.cards)
-    return templates.get_template("page.html").generate(
+    pieces = templates.get_template("page.html").generate(
         mesh=mesh,
         findings=findings,
         map=mesh_map,
@@ -72,6 +74,7 @@ def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
         ALL_TRAFFIC=ALL_TRAFFIC,
         VERSION=VERSION,
     )
+    return (piece.encode("ascii", "xmlcharrefreplace").decode() for piece in pieces)
 
 
 def _group_by_path(node: Device) -> object:

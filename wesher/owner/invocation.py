@@ -1,0 +1,59 @@
+"""Make the commands in wesher-owner's messages act on the mesh that the user is working on.
+
+Messages are written for the default files, as in "run: wesher-owner trust". After `wesher-owner -f staging.toml plan`,
+that command would trust another file, so terminal.py passes everything that it prints through `adapt_commands`. Like
+the locale, the options apply to the whole process.
+
+A message still quotes its own arguments, with `shlex.quote` or `Name.argument`. A command for a node starts with
+`sudo wesher`, and `Login.adapt_commands` adds the node's instance.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+_COMMAND: Final = re.compile(
+    r"(?P<for_colleague>\bhave (?!the owner\b)[a-z ]{1,40} run(?:: | `))?(?<![\w./-])wesher-owner (?P<verb>[a-z]+)\b"
+)
+
+
+class Invocation(NamedTuple):
+    """wesher-owner's `verbs`, and the files that the user has named, by an option or by its variable."""
+
+    verbs: Collection[str] = ()
+    mesh_file: str | None = None
+    key_file: str | None = None
+
+    def adapt_commands(self, text: str) -> str:
+        """Add --file and --key to each command in `text`. Doing that twice changes nothing more.
+
+        Colleagues have their own keys, so a command gets no --key after words such as "have them run".
+        """
+
+        def add_options(match: re.Match[str]) -> str:
+            if match["verb"] not in self.verbs:  # as in "this wesher-owner cannot read"
+                return match[0]
+
+            words = ["wesher-owner"]
+            if self.mesh_file:
+                words += ["--file", self.mesh_file]
+            if self.key_file and not match["for_colleague"]:
+                words += ["--key", self.key_file]
+            return (match["for_colleague"] or "") + shlex.join([*words, match["verb"]])
+
+        return _COMMAND.sub(add_options, text)
+
+
+_invocation = Invocation()
+
+
+def set_invocation(invocation: Invocation) -> None:
+    global _invocation  # noqa: PLW0603 - see the module's docstring
+    _invocation = invocation
+
+
+def adapt_commands(text: str) -> str:
+    return _invocation.adapt_commands(text)
