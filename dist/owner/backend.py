@@ -20,7 +20,7 @@ from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 HERE: Final = Path(__file__).resolve().parent
 ROOT: Final = HERE.parents[1]
 PROJECT: Final = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]
-TEMPLATES: Final = (ROOT / "wesher/owner/report/page.html", ROOT / "wesher/owner/report/page.css")
+TEMPLATES: Final = (ROOT / "wesher/owner/views/report/page.html", ROOT / "wesher/owner/views/report/page.css")
 
 
 def list_files() -> set[Path]:

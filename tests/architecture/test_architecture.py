@@ -51,9 +51,9 @@ HOMES = {  # a library, and the only modules that may import it
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.common.output.guest_app"},
     "pwd": {"wesher.common.host.users"},
-    "jinja2": {"wesher.owner.report.page"},
+    "jinja2": {"wesher.owner.views.report.page"},
     "rich": {"wesher.owner.terminal"},
-    "tomlkit": {"wesher.owner.guests.changes", "wesher.owner.local.editor"},
+    "tomlkit": {"wesher.owner.changes.hubs", "wesher.owner.local.editor"},
     "subprocess": {"wesher.common.host.programs", "wesher.owner.process"},
     "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.admin.installer", "wesher.owner.remote.session"},
 }

@@ -25,7 +25,7 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import format_expiry
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
 from wesher.common.wording.faults import Fault
-from wesher.owner.guests.changes import make_request
+from wesher.owner.fleet.guests import make_request
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -13,7 +13,7 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic, list_all_pauses
 from wesher.admin.settings.trial import WAIT_S
-from wesher.owner.commands.turns import TURN_SIZES
+from wesher.owner.changes.turns import TURN_SIZES
 
 MAX_RESTART_S = 5.0
 MAX_RELAYED_PAUSE_S = MAX_RESTART_S + 3  # a relay is part of the agent

@@ -23,21 +23,22 @@ from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.output.messages import UserError
 from wesher.owner import terminal
 from wesher.owner.commands import access as auditing
-from wesher.owner.commands import adding, comparison, founding, identity, invitations, removal, rollout
+from wesher.owner.commands import adding, comparison, founding, identity, invitations, removal
 from wesher.owner.commands import owners as ownership
 from wesher.owner.commands import run as running
 from wesher.owner.commands import status as reporting
 from wesher.owner.commands import upgrade as upgrading
 from wesher.owner.commands.guests import adding as guests
 from wesher.owner.commands.guests.new_key import replace_key
-from wesher.owner.commands.releases import is_release_file
+from wesher.owner.commands.why import command as diagnosing
 from wesher.owner.invocation import Invocation, set_invocation
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import STOP_SIGNALS
-from wesher.owner.report import page
+from wesher.owner.rollout import rollout
+from wesher.owner.rollout.releases import is_release_file
 from wesher.owner.signing.record import OWNER_KEY_IN_HOME
-from wesher.owner.why import command as diagnosing
+from wesher.owner.views.report import page
 from wesher.version import VERSION
 
 _HEADINGS: Final = {

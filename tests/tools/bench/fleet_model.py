@@ -27,7 +27,7 @@ from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.rpc import protocol
 from wesher.common.wording.text import Name
-from wesher.owner.guests.changes import make_request
+from wesher.owner.fleet.guests import make_request
 from wesher.owner.main import run_command
 from wesher.owner.process import Outcome
 from wesher.owner.remote import handshake, session

@@ -12,8 +12,8 @@ from tests.unit.cli.status_answers import peer, status
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.diagnosis.proof import Proof
 from wesher.cli.internal import upgrade
-from wesher.owner.commands.tunnels import read_tunnels
 from wesher.owner.process import Outcome
+from wesher.owner.rollout.tunnels import read_tunnels
 
 HIDDEN = {"gossip_addr": "10.1.2.3:7946", "overlay_addr": "10.1.2.3"}
 

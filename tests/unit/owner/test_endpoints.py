@@ -16,10 +16,11 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
 from wesher.common.rpc.protocol import Facts
-from wesher.owner.commands.guests.endpoints import Result, check_endpoints
+from wesher.owner.fleet.endpoints import Result
 from wesher.owner.local.project import Project
 from wesher.owner.process import Outcome
 from wesher.owner.remote.watchlist import Suspect
+from wesher.owner.survey.endpoints import check_endpoints
 
 NAME: Final = "vpn.example.com"
 LOGIN: Final = "45.33.1.1"

@@ -82,7 +82,7 @@ def test_a_new_host_gets_this_computers_release_if_that_fits(
 ) -> None:
     (release := desk.directory / "1.0.0-1").mkdir()
     (release / "header.sh").write_text("#!/bin/sh\n")
-    monkeypatch.setattr("wesher.owner.commands.releases.find_release", lambda: str(release))
+    monkeypatch.setattr("wesher.owner.rollout.releases.find_release", lambda: str(release))
     monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "laptop", "", "", machine)))
     done = desk.run("add web1")
     assert (done.status == 0, desk.network.hosts["web1"].is_installed, "--release" not in done.screen) == (fits,) * 3

@@ -18,8 +18,8 @@ from wesher.common.config.options import describe_value
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Guest, Health, Member, Refusal
 from wesher.common.wording.text import Name
-from wesher.owner.commands import members
 from wesher.owner.process import Outcome
+from wesher.owner.survey import members
 
 MTU = '["*"]\nmtu = 1380'
 GARBAGE = (

@@ -12,8 +12,8 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from tests.unit.owner.test_membership import write_release
 from wesher.common.rpc import protocol
-from wesher.owner.commands.tunnels import MAX_RETRIES
 from wesher.owner.process import Outcome
+from wesher.owner.rollout.tunnels import MAX_RETRIES
 
 NEW_RELEASE = "1.0.1-1"
 

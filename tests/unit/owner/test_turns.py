@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.unit.owner.desk import Desk
 from wesher.common.rpc.protocol import Route
-from wesher.owner.commands.turns import choose_turn
+from wesher.owner.changes.turns import choose_turn
 
 NAMES = [f"n{number}" for number in range(70)]
 OFFICE = ip_network("192.168.7.0/24")

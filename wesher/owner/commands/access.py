@@ -23,16 +23,23 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Guest, Member, Running
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census, firewalls
-from wesher.owner.commands.effects import Exposure, describe_sources
-from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
-from wesher.owner.commands.status import find_deviations, list_setting_drift
-from wesher.owner.guests.exit_view import ExitView
-from wesher.owner.guests.expiry import find_expiry_problem
-from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
+from wesher.owner.fleet import census
+from wesher.owner.fleet.drift import find_deviations, list_setting_drift
+from wesher.owner.fleet.guests import (
+    KnownGuests,
+    ServedGuest,
+    drop_guest_nets,
+    find_expiry_problem,
+    list_served,
+    read_settings_in_force,
+)
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.remote.session import check_mesh, read_facts, require_running
 from wesher.owner.remote.ssh import Host, HostError
+from wesher.owner.survey.members import Finding, MemberCheck, Verdict, check_members
+from wesher.owner.views import firewalls
+from wesher.owner.views.effects import Exposure, describe_sources
+from wesher.owner.views.exits import ExitView
 
 _MAX_NAMES: Final = 400  # in one cell
 

@@ -21,19 +21,20 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census, effects, firewalls
-from wesher.owner.commands.guests.exits import close_new_addresses
-from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
+from wesher.owner.changes.hubs import list_drift
 from wesher.owner.commands.invitations import Inviter
-from wesher.owner.commands.reach import describe_reach
-from wesher.owner.commands.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
-from wesher.owner.commands.signing import Signing, check_is_owner
-from wesher.owner.commands.status import list_drift
-from wesher.owner.commands.tunnels import read_tunnels
+from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, parse_hosts, write_logins
 from wesher.owner.remote.session import Session, check_name, read_running, require_running, retry
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, NotInstalled
+from wesher.owner.rollout.exits import close_new_addresses
+from wesher.owner.rollout.hubs import NEW_CONFIG_HINT
+from wesher.owner.rollout.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
+from wesher.owner.rollout.signing import Signing, check_is_owner
+from wesher.owner.rollout.tunnels import read_tunnels
 from wesher.owner.terminal import noting
+from wesher.owner.views import effects, firewalls
+from wesher.owner.views.reach import describe_reach
 
 START_TIMEOUT_S: Final = 30.0  # for a node that is restarting
 GOSSIP_TIMEOUT_S: Final = 90.0  # for a change to reach every node

@@ -16,10 +16,10 @@ from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.owner import terminal
-from wesher.owner.commands.effects import WIDE_OPEN, Update, describe_effects, describe_settings
-from wesher.owner.guests.subnets import describe_new_subnets, select_guest_routes
+from wesher.owner.fleet.guest_routes import describe_new_subnets, select_guest_routes
 from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_regrouped, list_untrusted
+from wesher.owner.views.effects import WIDE_OPEN, Update, describe_effects, describe_settings
 
 
 class _Difference(NamedTuple):

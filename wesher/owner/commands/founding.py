@@ -18,14 +18,17 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census, firewalls, stepwise
 from wesher.owner.commands.adding import START_TIMEOUT_S, Adding, Choices, inspect_host
-from wesher.owner.commands.signing import Signing, pool_statements
+from wesher.owner.fleet import census
+from wesher.owner.fleet.census import pool_statements
 from wesher.owner.local.editor import Edit, Editor
 from wesher.owner.local.project import Project, list_logins, parse_hosts, write_logins
 from wesher.owner.remote.session import Session, check_name
 from wesher.owner.remote.ssh import Host
+from wesher.owner.rollout import stepwise
+from wesher.owner.rollout.signing import Signing
 from wesher.owner.terminal import noting
+from wesher.owner.views import firewalls
 
 _PLAIN_HOST_NAME_REGEX: Final = "[A-Za-z0-9._-]{1,64}"
 

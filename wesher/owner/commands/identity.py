@@ -36,14 +36,14 @@ from wesher.common.rpc.protocol import (
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census
-from wesher.owner.commands.reach import describe_reach
-from wesher.owner.commands.signing import Signing, check_is_owner
+from wesher.owner.fleet import census
 from wesher.owner.local.editor import Edit, Editor
 from wesher.owner.local.project import Project, list_logins, parse_hosts
 from wesher.owner.remote.session import Session, require_running, retry
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError, Unreachable
+from wesher.owner.rollout.signing import Signing, check_is_owner
 from wesher.owner.terminal import noting
+from wesher.owner.views.reach import describe_reach
 
 IDENTITY_TIMEOUT_S: Final = 300.0
 """How long a node may take to try a new name or address, and to go back."""

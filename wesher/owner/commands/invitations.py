@@ -28,15 +28,16 @@ from wesher.common.rpc.protocol import Facts, Running
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census
-from wesher.owner.commands.effects import WIDE_OPEN
-from wesher.owner.commands.reach import describe_reach
-from wesher.owner.commands.signing import Decision, Signing, check_is_owner, pool_statements, require_net
+from wesher.owner.fleet import census
+from wesher.owner.fleet.census import pool_statements
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, list_logins
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.rollout.signing import Decision, Signing, check_is_owner, require_net
 from wesher.owner.signing.token_ranges import MAX_HOST_BITS
+from wesher.owner.views.effects import WIDE_OPEN
+from wesher.owner.views.reach import describe_reach
 
 _MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much of the end of a node's output
 

@@ -27,17 +27,18 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Running
 from wesher.common.wording.text import Name, abbreviate_list, shorten
 from wesher.owner import terminal
-from wesher.owner.commands import census, stepwise
-from wesher.owner.commands.guests.keys import GuestKeys, recommend_new_key
 from wesher.owner.commands.invitations import survey_mesh
-from wesher.owner.commands.members import list_tokens
-from wesher.owner.commands.signing import Signing, check_is_owner, pool_statements, require_net
-from wesher.owner.commands.suspects import list_suspects
+from wesher.owner.fleet import census
+from wesher.owner.fleet.census import list_tokens, pool_statements
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.remote.session import Session, read_roots_facts, uninterrupted
+from wesher.owner.rollout import stepwise
+from wesher.owner.rollout.guest_keys import GuestKeys, recommend_new_key
+from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
+from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.signing.record import OwnerRecord
 from wesher.owner.terminal import noting
 

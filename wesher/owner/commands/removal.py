@@ -22,24 +22,24 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census
-from wesher.owner.commands.consent import Consent
-from wesher.owner.commands.guests.keys import recommend_new_key
-from wesher.owner.commands.guests.revoking import GuestRevocation, describe_renamed, find_guests, require_cut_off
-from wesher.owner.commands.members import list_ignoring
-from wesher.owner.commands.rollout import Rollout
-from wesher.owner.commands.signing import Signing, check_is_owner, require_net
-from wesher.owner.commands.suspects import list_suspects
-from wesher.owner.guests.conflicts import list_routes
-from wesher.owner.guests.rights import ServedGuest, list_served
+from wesher.owner.changes.conflicts import list_routes
+from wesher.owner.fleet import census
+from wesher.owner.fleet.guests import ServedGuest, list_served
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, expand_word, list_logins
 from wesher.owner.local.trust import list_regrouped
-from wesher.owner.remote.paths import LoginPath
+from wesher.owner.login_path import LoginPath
 from wesher.owner.remote.session import Session, check_mesh, check_name, read_facts, read_roots_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.remote.watchlist import Suspect
+from wesher.owner.rollout.consent import Consent
+from wesher.owner.rollout.guest_keys import recommend_new_key
+from wesher.owner.rollout.guest_revocation import GuestRevocation, describe_renamed, find_guests, require_cut_off
+from wesher.owner.rollout.rollout import Rollout
+from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
+from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.signing.record import OwnerRecord
+from wesher.owner.survey.members import list_ignoring
 
 _TIDY_UP_HINT: Final = "To take the revoked guests out of the nodes' settings, run: wesher-owner apply"
 _NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"

@@ -9,32 +9,26 @@ from typing import Final
 
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import is_wide_open
-from wesher.common.config.changes import BY_VARIABLE, add_resets, list_differences
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import ProblemFound
 from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.common.wording.text import Colour, Span, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census
-from wesher.owner.commands.guests.endpoints import (
-    EndpointCheck,
-    Result,
-    check_endpoints,
-    name_guests,
-    report_missing_hub,
-)
-from wesher.owner.commands.guests.keys import list_missing_copies
-from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
-from wesher.owner.guests import overview
-from wesher.owner.guests.changes import ServingPlan
-from wesher.owner.guests.conflicts import find_retired_key
-from wesher.owner.guests.expiry import find_expiry_problem
-from wesher.owner.guests.history import GuestHistory
-from wesher.owner.guests.rights import read_settings_in_force
+from wesher.owner.changes.conflicts import find_retired_key
+from wesher.owner.changes.hubs import list_drift
+from wesher.owner.fleet import census
+from wesher.owner.fleet.drift import find_deviations
+from wesher.owner.fleet.endpoints import EndpointCheck, Result, name_guests, report_missing_hub
+from wesher.owner.fleet.guest_history import GuestHistory
+from wesher.owner.fleet.guests import find_expiry_problem
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import Session, require_running
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
+from wesher.owner.rollout.guest_keys import list_missing_copies
+from wesher.owner.survey.endpoints import check_endpoints
+from wesher.owner.survey.members import Finding, MemberCheck, Verdict, check_members
+from wesher.owner.views import guests as overview
 
 _COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
 _ENDPOINT_COLOURS: Final = {Result.ANSWERS: None, Result.UNCHECKED: Colour.DOUBTFUL, Result.SILENT: Colour.DOUBTFUL}
@@ -404,28 +398,6 @@ def _describe_waiting(names: Sequence[str]) -> Iterator[str]:
         yield "    wesher-owner approve NAME FINGERPRINT"
 
 
-def list_drift(file: MeshFile, facts: Facts) -> list[str]:
-    """Return the settings that differ from the file, plus `guests` if the node serves other guests than it should."""
-    drift = list_setting_drift(file, facts)
-    serving = ServingPlan.of(file, facts)
-    if serving.unlisted or any(serving.list_changes()):
-        return list(dict.fromkeys([*drift, "guests"]))
-    return drift
-
-
-def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
-    """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
-    wanted = select_changes(file, facts)
-    changes = list_differences(read_settings_in_force(facts), wanted)
-    return [change.option.name for change in changes]
-
-
-def select_changes(file: MeshFile, facts: Facts) -> dict[str, str]:
-    """Return the values that the file gives the node, including the empty ones of the settings that it resets."""
-    set_by_file = [variable for variable in facts.from_file if variable in BY_VARIABLE]
-    return add_resets(file.select(facts.name.raw), set_by_file)
-
-
 def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) -> NodeReport:
     """Return the report of a node on which wesher isn't running. It has the state in which the other `nodes` see it."""
     seen_states: set[str] = set()
@@ -524,47 +496,6 @@ def _attribute_problems(
         culprits.update(firewalled_peers)
     hint = f"its problems all involve {abbreviate_list(sorted(culprits))}, so fix the firewall there first"
     return replace(report, state="affected", problems=[hint])
-
-
-def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
-    """Return the differences between a node and the file that `apply` never fixes, as a message for each setting.
-
-    The messages are safe to show. The only words in them that the node can choose are plain host names, in the command
-    that removes those names from its setting `unsigned`.
-    """
-    texts = {}
-    owner_differences = list(census.compare_owners({name: node}, inventory))
-    if owner_differences:
-        texts["owner"] = owner_differences[0]
-    if node.owners and not node.is_approved:
-        texts["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
-
-    unsigned_problem = _find_unsigned_problem(inventory, name, node)
-    if unsigned_problem:
-        texts["unsigned"] = unsigned_problem
-
-    if inventory.net is not None and inventory.net != node.net:
-        texts["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
-    fixed_address = inventory.addresses.get(name.lower(), node.address)
-    if fixed_address != node.address:
-        texts["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed_address}"
-    return texts
-
-
-def _find_unsigned_problem(inventory: Inventory, name: str, node: Running) -> str:
-    """Return a text with the fix if the node admits anyone but Go nodes without approval, or else ""."""
-    if not node.unsigned:
-        return ""
-    if node.unsigned == "all":
-        return f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
-
-    fix = census.make_unsigned_fix(node.unsigned.split(","), census.list_go_names([node], inventory))
-    if not fix:
-        return ""
-    return (
-        f"{name} admits anyone with the cluster key under a name that is not a Go node's; run: "
-        f"wesher-owner run {name} set {fix}"
-    )
 
 
 def _report_members(members: MemberCheck, nodes: Iterable[Running], inventory: Inventory) -> list[NodeReport]:

@@ -16,14 +16,14 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import GetIdentity, Identity, Trying
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands import census
+from wesher.owner.changes.losses import Losses
 from wesher.owner.commands.identity import IDENTITY_TIMEOUT_S
-from wesher.owner.commands.losses import Losses
-from wesher.owner.commands.releases import UPLOAD_TIMEOUT_S, Release
-from wesher.owner.commands.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
+from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, select_logins
 from wesher.owner.remote.session import Session, read_running, retry
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.rollout.releases import UPLOAD_TIMEOUT_S, Release
+from wesher.owner.rollout.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
 from wesher.owner.terminal import noting
 
 TRIAL_TIMEOUT_S: Final = 360.0

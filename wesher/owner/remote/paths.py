@@ -10,23 +10,15 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Final, NamedTuple
+from typing import Final
 
 from privhelper.addressing import Address
+from wesher.owner.login_path import LoginPath
 
 LOOKUP_TIMEOUT_S: Final = 6.0
 """Long enough for a resolver to try its second server, which it does after five."""
 
 _DISCARD_PORT: Final = 9
-
-
-class LoginPath(NamedTuple):
-    """A TCP connection from `source` to `target` and `port`. If it `needs_dns`, ssh has looked up the target."""
-
-    source: Address
-    target: Address
-    port: int
-    needs_dns: bool = False
 
 
 def observe_path(hostname: str, port: int) -> LoginPath | None:

@@ -21,6 +21,7 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import process, terminal
+from wesher.owner.login_path import LoginPath
 from wesher.owner.remote.connection import (
     PATIENT_CONNECT_TIMEOUT_S,
     RATE_LIMIT_S,
@@ -38,7 +39,6 @@ from wesher.owner.remote.login_errors import (
     may_need_terminal,
 )
 from wesher.owner.remote.passwords import Passwords, WrongPassword
-from wesher.owner.remote.paths import LoginPath
 from wesher.owner.remote.ssh import Host, HostError, LeftOut, Root, Unreachable
 from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
 

@@ -15,9 +15,10 @@ from typing import Final, TypeVar
 
 from wesher.common.mesh_file.inventory import Login
 from wesher.common.rpc import protocol
+from wesher.owner.login_path import LoginPath
 from wesher.owner.process import Outcome, Unresponsive, exchange
 from wesher.owner.remote.connection import LOGIN_TIMEOUT_S, SSH_FAILED, Connection
-from wesher.owner.remote.paths import LoginPath, observe_path, parse_path
+from wesher.owner.remote.paths import observe_path, parse_path
 
 ANSWER_TIMEOUT_S: Final = 20.0
 """For a request that changes and tests nothing."""

@@ -14,9 +14,9 @@ from wesher.admin.installer import layout, release_file
 from wesher.admin.installer.uninstall import uninstall
 from wesher.common.host.programs import BASE_ENVIRONMENT
 from wesher.common.output.messages import UserError
-from wesher.owner.commands.releases import Release
 from wesher.owner.process import Outcome
 from wesher.owner.remote.ssh import Host
+from wesher.owner.rollout.releases import Release
 
 LOCKED = {
     "deb": "dpkg: error: dpkg frontend lock was locked by another process with pid 7",

@@ -13,9 +13,9 @@ from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, Health, Member, Route, Running
 from wesher.common.wording.text import Name
-from wesher.owner.commands.members import Finding, MemberCheck, Verdict
 from wesher.owner.commands.status import NodeReport, Survey
-from wesher.owner.report.page import render
+from wesher.owner.survey.members import Finding, MemberCheck, Verdict
+from wesher.owner.views.report.page import render
 
 NET: Final = ip_network("10.70.0.0/16")
 OFFICE: Final = ip_network("192.168.7.0/24")

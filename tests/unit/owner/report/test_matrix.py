@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from privhelper.options import AccessRule
 from tests.unit.owner.report.company import NET, OFFICE, make_survey
 from wesher.common.access.policy import allows_all, parse_rules
-from wesher.owner.commands.members import Silence, Verdict
-from wesher.owner.report.devices import Mesh
-from wesher.owner.report.matrix import Matrix
+from wesher.owner.survey.members import Silence, Verdict
+from wesher.owner.views.report.devices import Mesh
+from wesher.owner.views.report.matrix import Matrix
 
 SURVEY = make_survey(5)
 ADDRESSES = [one.address for one in SURVEY.facts["hub1"].guests]

@@ -20,7 +20,7 @@ from tests.unit.owner.report import company
 from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
 from wesher.common.rpc.protocol import Applicant, Guest, Member, Refusal, Route
 from wesher.common.wording.text import Name
-from wesher.owner.report.page import render
+from wesher.owner.views.report.page import render
 
 EVIL = "\"'></title><script>{{ 7 * 7 }}</script><img src=//evil>\u202e\udcff"
 

@@ -39,25 +39,25 @@ from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wire.endpoint import is_private
 from wesher.owner import terminal
-from wesher.owner.commands import census
+from wesher.owner.changes.conflicts import list_key_conflicts, list_routes
+from wesher.owner.changes.hubs import ServingPlan
 from wesher.owner.commands.comparison import list_updates
-from wesher.owner.commands.effects import Update, confirm_opening_to_guests, describe_changes
-from wesher.owner.commands.guests.endpoints import verify_endpoints
-from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.invitations import find_public_address
-from wesher.owner.commands.rollout import Rollout
-from wesher.owner.commands.signing import require_net
-from wesher.owner.guests.changes import ServingPlan, can_have_guests
-from wesher.owner.guests.conflicts import list_key_conflicts, list_routes
-from wesher.owner.guests.expiry import find_expiry_problem
-from wesher.owner.guests.history import GuestHistory
-from wesher.owner.guests.subnets import select_guest_routes
+from wesher.owner.fleet import census
+from wesher.owner.fleet.guest_history import GuestHistory
+from wesher.owner.fleet.guest_routes import select_guest_routes
+from wesher.owner.fleet.guests import can_have_guests, find_expiry_problem
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.local.repository import is_in_repository
 from wesher.owner.remote.session import read_facts, uninterrupted
 from wesher.owner.remote.ssh import Host
+from wesher.owner.rollout.guest_keys import GuestKeys
+from wesher.owner.rollout.rollout import Rollout
+from wesher.owner.rollout.signing import require_net
+from wesher.owner.survey.endpoints import verify_endpoints
 from wesher.owner.terminal import noting
+from wesher.owner.views.effects import Update, confirm_opening_to_guests, describe_changes
 
 _POOLS: Final = (IPv4Network("10.63.0.0/16"), IPv4Network("172.27.0.0/16"), IPv4Network("192.168.192.0/20"))
 """Where a new guest-net comes from, in order of preference. Docker takes parts of the last two on a host with many

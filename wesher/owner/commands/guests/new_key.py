@@ -16,14 +16,14 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Done, Facts, RetireGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
-from wesher.owner.commands.lockout import LocksOut
-from wesher.owner.commands.rollout import Rollout
-from wesher.owner.commands.signing import check_is_owner, require_net
+from wesher.owner.changes.lockout import LocksOut
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
 from wesher.owner.local.project import Project, list_logins
 from wesher.owner.remote.session import uninterrupted
+from wesher.owner.rollout.hubs import NEW_CONFIG_HINT
+from wesher.owner.rollout.rollout import Rollout
+from wesher.owner.rollout.signing import check_is_owner, require_net
 from wesher.owner.terminal import noting
 
 

@@ -1,0 +1,90 @@
+"""Run `why`, and show its verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from wesher.common.output.messages import CommandError, ProblemFound
+from wesher.common.wording.steps import STEP_COLOURS, STEP_LABELS, StepState
+from wesher.common.wording.text import Span
+from wesher.owner import terminal
+from wesher.owner.commands.why.question import Arguments, Question, resolve
+from wesher.owner.commands.why.walk import Finding, Walk, Witnesses, find_culprit, is_connected
+from wesher.owner.fleet import census
+from wesher.owner.local.project import Project
+
+_UNTESTED_STATUS: Final = CommandError.exit_status
+
+
+def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
+    """Show the steps from `source` to `target`, and the fix for the first broken one.
+
+    Return the exit status, which is only 0 if the path was seen to be open. Raises CommandError if the arguments are
+    invalid, or if the file is invalid or needs a review.
+    """
+    file = project.read_trusted()
+    arguments = Arguments.parse(file.inventory, source, target)
+    with project.open_session() as session:
+        witnesses = Witnesses(session, file)  # the nodes that we ask; `meet` logs in to some, and reads their facts
+        witnesses.meet(arguments.list_ends(file.inventory))
+        if not census.list_running(witnesses.facts):
+            # Neither end has answered, so ask all nodes. Any of them can tell us who is in the mesh, and who is down.
+            witnesses.meet(list(file.inventory.nodes))
+        question = resolve(arguments, file.inventory, witnesses.list_nodes())
+        findings = Walk(witnesses, question).run()
+
+    culprit = find_culprit(findings)
+    is_open = culprit is None and _is_complete(question, findings)
+    if as_json:
+        steps = [_to_json(finding) for finding in findings]
+        fix = culprit.fix if culprit else None
+        errors = {name: str(error) for name, error in session.failures.items()}
+        terminal.show_json({"open": is_open, "steps": steps, "fix": fix, "errors": errors})
+    else:
+        terminal.show(_tabulate(findings), "", *_conclude(question, culprit, is_open=is_open))
+
+    if culprit is not None:
+        return ProblemFound.exit_status
+    return 0 if is_open else _UNTESTED_STATUS
+
+
+def _is_complete(question: Question, findings: Sequence[Finding]) -> bool:
+    """Return whether the source has made the connection, or else every step up to the service is good."""
+    if question.guest is None:
+        return is_connected(findings)
+    return findings[-1].step == "service" and all(finding.state is StepState.GOOD for finding in findings)
+
+
+def _to_json(finding: Finding) -> dict[str, str]:
+    return {"node": finding.node.raw, "step": finding.step, "state": finding.state, "text": finding.text}
+
+
+def _tabulate(findings: Sequence[Finding]) -> terminal.Table:
+    rows = []
+    for finding in findings:
+        label = Span(STEP_LABELS[finding.state], STEP_COLOURS.get(finding.state))
+        rows.append((label, finding.node, finding.step, finding.text))
+    return terminal.Table((), rows)
+
+
+def _conclude(question: Question, culprit: Finding | None, *, is_open: bool) -> Iterator[str]:
+    """Yield the paragraphs below the steps: the fix for the `culprit`, or else what the result means."""
+    source = question.source
+    if culprit is not None:
+        heading = f"What to do, according to {culprit.node}" if culprit.is_quoted else "What to do"
+        fix = culprit.fix or "it has named no fix"
+        yield f"{heading}: {fix}"
+        return
+
+    if not is_open:
+        yield "No broken step was found, but those marked ? could not be tested."
+    elif question.guest is None:
+        yield f"{source} has connected to {question.target}."
+    else:
+        yield f"Every step from {source} to {question.target} is open."
+    if question.guest is not None:
+        yield (
+            "No node can see the device's own routes, DNS or firewall. If it still fails, try the address instead of "
+            f"the name, and compare AllowedIPs in its app with: wesher-owner guest config {source}"
+        )

@@ -1,0 +1,205 @@
+"""Work out which devices the arguments of `why` refer to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from privhelper.addressing import Address, Network
+from privhelper.options import AccessRule
+from wesher.common.config.guests import DOMAIN
+from wesher.common.config.options import parse_port
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.inventory import Inventory, suggest
+from wesher.common.output.messages import CommandError
+from wesher.common.parsing.fields import read_address
+from wesher.common.rpc.protocol import Facts, Member
+from wesher.common.wire.endpoint import Endpoint, is_private
+from wesher.common.wording.text import Name
+from wesher.owner.fleet import census
+
+
+class Arguments(NamedTuple):
+    """What the user has typed, in lower case. `destination` is an address, or else the name of a node."""
+
+    source: str
+    destination: Address | str
+    port: int
+
+    @classmethod
+    def parse(cls, inventory: Inventory, source: str, target: str) -> Arguments:
+        """Split and normalize the arguments. Raises CommandError for whatever the file alone shows to be wrong."""
+        host, _, port_text = target.lower().rpartition(":")
+        port = _parse_port_if_valid(port_text)
+        if not host or port is None:
+            raise CommandError("write DESTINATION:PORT with a port number from 1 to 65535, such as db1:5432")
+
+        destination = _parse_destination(inventory, host)
+        if _belongs_to_guest(inventory, destination):
+            raise CommandError(f"{host} belongs to a guest, and nothing can connect to one; name the guest first")
+        return cls(source.lower(), destination, port)
+
+    def list_ends(self, inventory: Inventory) -> list[str]:
+        """Return the file's nodes at which the connection enters and leaves the mesh, as far as the names tell."""
+        guest = inventory.guests.get(self.source)
+        entrance = guest.via if guest else self.source
+        nodes = [inventory.find_node(entrance), inventory.find_node(str(self.destination))]
+        return [node for node in nodes if node]
+
+
+def _parse_port_if_valid(text: str) -> int | None:
+    try:
+        return parse_port(text)
+    except ValueError:
+        return None
+
+
+def _belongs_to_guest(inventory: Inventory, destination: Address | str) -> bool:
+    """Return whether `destination` is the name of a guest, or an address in a network for guests."""
+    if isinstance(destination, str):
+        return destination in inventory.guests
+    return any(destination in guest_net.net for guest_net in inventory.guest_nets.values())
+
+
+def _parse_destination(inventory: Inventory, host: str) -> Address | str:
+    """Return `host` as an address, or else as a name in lower case, without the mesh's domain."""
+    try:
+        return read_address(host.strip("[]"))
+    except ValueError:
+        name = inventory.find_node(host) or host.removesuffix(f".{DOMAIN}")
+        return name.lower()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Question:
+    """Can `source` connect to `port` of `destination`?
+
+    guest         the source's section, unless it is a node
+    entrance      the first node on the path: the source itself, or the node that serves it
+    destination   a node, or the address of a host in a subnet
+    """
+
+    source: Name
+    guest: GuestEntry | None
+    entrance: Member
+    destination: Member | Address
+    port: int
+
+    @property
+    def source_address(self) -> Address | None:
+        return self.guest.address if self.guest else self.entrance.address
+
+    @property
+    def target(self) -> str:
+        """The destination as the user would write it."""
+        if isinstance(self.destination, Member):
+            return f"{self.destination.name}:{self.port}"
+        return str(Endpoint(self.destination, self.port))
+
+    @property
+    def address(self) -> Address | None:
+        """The destination's address. It is None for a node that no other has heard of."""
+        if isinstance(self.destination, Member):
+            return self.destination.address
+        return self.destination
+
+    @property
+    def subnet_host(self) -> Address | None:
+        """The destination's address if it is a host in a subnet, and None if it is a node."""
+        if isinstance(self.destination, Member):
+            return None
+        return self.destination
+
+    @property
+    def rule(self) -> AccessRule:
+        """The narrowest access rule that allows this connection."""
+        destination = None if self.subnet_host is None else ip_network(self.subnet_host)
+        return AccessRule(self.source.raw, ((self.port, self.port),), destination)
+
+
+def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Member]:
+    """Return the nodes that the file or any node in `facts` knows, by their names in lower case.
+
+    What a node says about itself overrides what the others say, which in turn overrides the file.
+    """
+    nodes = {}
+    for name in (*inventory.nodes, *inventory.guest_nets):
+        nodes[name.lower()] = Member(name=Name(name), state="absent")
+
+    running = census.list_running(facts)
+    for member in census.list_others(running.values(), known=()):
+        key = member.name.raw.lower()
+        if key in nodes:  # keep the spelling that we have
+            nodes[key] = replace(member, name=nodes[key].name)
+        else:
+            nodes[key] = member
+
+    for name, node in running.items():
+        subnets = tuple(route.subnet for route in node.routes)
+        nodes[name.lower()] = Member(name=Name(name), state="alive", address=node.address, subnets=subnets)
+    return nodes
+
+
+def resolve(arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Member]) -> Question:
+    """Look the arguments up among the file's guests and the `nodes`.
+
+    Raises CommandError if either end is unknown or outside the mesh, or if both are the same node.
+    """
+    guest = inventory.guests.get(arguments.source)
+    entrance_name = guest.via.lower() if guest else arguments.source
+    entrance = nodes.get(entrance_name)
+    if entrance is None:
+        fix = _suggest(arguments.source, [*inventory.guests, *nodes]) or "; `wesher-owner status` lists them"
+        raise CommandError(f"{Name(arguments.source)} is neither a known node nor a guest of the mesh file{fix}")
+
+    destination = _find_destination(arguments.destination, inventory, nodes)
+    if guest is None and destination is entrance:
+        raise CommandError(f"{entrance.name} needs no tunnel to reach itself; name another destination")
+    return Question(
+        source=Name(arguments.source) if guest else entrance.name,
+        guest=guest,
+        entrance=entrance,
+        destination=destination,
+        port=arguments.port,
+    )
+
+
+def find_advertised_subnet(nodes: Iterable[Member], address: Address) -> Network | None:
+    """Return a subnet with this address that one of the `nodes` advertises, if any."""
+    for node in nodes:
+        for subnet in node.subnets:
+            if address in subnet:
+                return subnet
+    return None
+
+
+def _find_destination(
+    destination: Address | str, inventory: Inventory, nodes: Mapping[str, Member]
+) -> Member | Address:
+    """Return the node with this name or overlay address, or else the address itself, as that of a host in a subnet.
+
+    Raises CommandError for an unknown name, and for an address that can't be in a subnet.
+    """
+    if isinstance(destination, str):
+        if destination not in nodes:
+            fix = _suggest(destination, nodes) or "; for a host in a subnet, use its address"
+            raise CommandError(f"{Name(destination)} is not a known node{fix}")
+        return nodes[destination]
+
+    for node in nodes.values():
+        if node.address == destination:
+            return node
+    if find_advertised_subnet(nodes.values(), destination) is not None:
+        return destination
+
+    if inventory.net is not None and destination in inventory.net:
+        raise CommandError(f"no node is known at {destination}; `wesher-owner status` lists their addresses")
+    if not is_private(destination):
+        raise CommandError(f"{destination} is outside the mesh; name a node, or an address in a subnet")
+    return destination  # it may be in a subnet that no node advertises yet
+
+
+def _suggest(word: str, names: Iterable[str]) -> str:
+    return suggest(word, (str(Name(name)) for name in names))

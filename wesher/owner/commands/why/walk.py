@@ -1,0 +1,366 @@
+"""Follow a connection from node to node, and collect the steps in the order in which to fix them.
+
+A node that we can log in to simply tries the connection, and if that fails, the far end is asked why. Nobody can try it
+in a guest's name, so each node vouches for its own part. The hub is the node that serves the guest:
+
+    guest        the hub serves it, and its access has not expired
+    device       its packets reach the hub
+    serving      the hub forwards the guests' network
+    tunnel       from the hub to the destination; for a subnet, the steps to its gateway
+    rules        the access rules of the destination, or of the gateway
+    reach        only for a subnet: the hub lets the guest into it
+    firewall     other programs' rules, on the hub and at the far end
+    return path  the far end routes its replies to the hub
+    service      a program accepts connections there
+
+A broken step doesn't end the walk, so that you can check a device's rights while it is switched off.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.diagnosis import (
+    ExamineDevice,
+    ExamineFirewall,
+    ExamineRoute,
+    ExamineService,
+    ExamineTunnel,
+    Steps,
+)
+from wesher.common.rpc.protocol import Facts, Member, Running
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, StepState, broken, unknown
+from wesher.common.wording.text import Name, shorten
+from wesher.owner.commands.why import file_steps
+from wesher.owner.commands.why.question import Question, find_advertised_subnet, list_nodes
+from wesher.owner.local.project import list_logins
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
+
+_MAX_REPORTED_STEPS: Final = 16
+_MAX_TEXT_CHARS: Final = 1000
+_PATH_ONLY: Final = 0  # in place of a port: test the path, but try no connection
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """One step, and the `node` that it is about. If it `is_quoted`, that node has chosen the text and the fix."""
+
+    node: Name
+    step: str
+    state: StepState
+    text: str
+    fix: str = ""
+    is_quoted: bool = False
+
+    @classmethod
+    def of(cls, node: Name, name: str, step: Step) -> Finding:
+        fix = "" if step.fault is None else step.fault.remedy
+        return cls(node=node, step=name, state=step.state, text=step.text, fix=fix)
+
+
+@dataclass(frozen=True, slots=True)
+class Leg:
+    """The findings about a part of the path, and the node at its far end, if that is known."""
+
+    findings: Sequence[Finding]
+    end: Name | None = None
+
+
+def is_connected(findings: Sequence[Finding]) -> bool:
+    """Return whether the source itself has made the connection."""
+    return any(finding.step == "connection" and finding.state is StepState.GOOD for finding in findings)
+
+
+@dataclass(eq=False)
+class Witnesses:
+    """The nodes that have been asked so far. One that fails is set aside by the session, and its steps are unknown."""
+
+    session: Session
+    file: MeshFile
+    facts: dict[str, Facts] = field(default_factory=dict)
+
+    def meet(self, names: Sequence[str]) -> None:
+        """Log in to those of the nodes that are new and have a login, and read their facts."""
+        logins = list_logins(self.file.inventory)
+        new = {name: logins[name] for name in names if name in logins and name not in self.session.hosts}
+        self.session.log_in(new)
+        self.facts |= self.session.survey(new)
+
+    def get_running(self, name: Name) -> Running | None:
+        facts = self.facts.get(name.raw)
+        return None if facts is None else facts.running
+
+    def list_nodes(self) -> dict[str, Member]:
+        return list_nodes(self.file.inventory, self.facts)
+
+    def ask(self, name: Name, step: str, request: object) -> Leg:
+        """Send a running node the `request` for some steps, and return them, cut to a bounded size.
+
+        If it doesn't answer, return only `step`, as unknown.
+        """
+
+        def take_steps(host: Host) -> Steps:
+            return host.ask(request, Steps, TEST_TIMEOUT_S)
+
+        answers = self.session.each(f"testing the step {step}", take_steps, [name.raw])
+        answer = answers.get(name.raw)
+        if answer is None or not answer.steps:
+            return Leg([Finding.of(name, step, unknown(f"{name} could not be asked"))])
+
+        findings = []
+        for reported in answer.steps[:_MAX_REPORTED_STEPS]:
+            text = shorten(reported.text, _MAX_TEXT_CHARS)
+            fix = shorten(reported.fix, _MAX_TEXT_CHARS) if reported.state is StepState.BROKEN else ""
+            findings.append(
+                Finding(node=name, step=reported.name, state=reported.state, text=text, fix=fix, is_quoted=True)
+            )
+        return Leg(findings, answer.gateway)
+
+    def explain_silence(self, name: Name) -> Finding:
+        """Return the step for a node that isn't known to be running."""
+        member = self.list_nodes().get(name.raw.lower())
+        if name.raw in self.facts or (member is not None and member.state in ("failed", "left")):
+            step = broken(Fault.NODE_DOWN(name=name))
+        elif name.raw in self.session.hosts:
+            step = unknown(f"{name} could not be asked")
+        else:
+            step = unknown(f"this computer has no login for {name}; to test its part, run `sudo wesher why` there")
+        return Finding.of(name, "node", step)
+
+
+@dataclass(frozen=True, slots=True)
+class Walk:
+    """Takes the steps of one connection, by asking the `witnesses`."""
+
+    witnesses: Witnesses
+    question: Question
+
+    def run(self) -> list[Finding]:
+        """Return all steps of the connection, which can take a minute or two."""
+        if self.question.guest is None:
+            return list(self._walk_from_node())
+        return list(self._walk_from_guest(self.question.guest))
+
+    def _walk_from_node(self) -> Iterator[Finding]:
+        """Have the source try the connection, and if that fails or it can't be asked, examine the far end."""
+        source = self.question.entrance.name
+        if self.witnesses.get_running(source) is None:
+            yield self.witnesses.explain_silence(source)
+            if far := self._guess_far_end():
+                yield from self._walk_far_end(far, tests_tunnel=True)
+            return
+
+        leg = self._cross_mesh(self.question.port)
+        # Stop here if the connection works, or if there is no other node at the far end to examine.
+        if is_connected(leg.findings) or leg.end is None or leg.end == source:
+            yield from leg.findings
+            return
+
+        # The far end knows why the connection fails, so its steps come before the failed attempt.
+        attempts = []
+        for finding in leg.findings:
+            if finding.step == "connection":
+                attempts.append(finding)
+            else:
+                yield finding
+        yield from self._walk_far_end(leg.end)
+        yield from attempts
+
+    def _walk_from_guest(self, guest: GuestEntry) -> Iterator[Finding]:
+        """Yield the steps at the hub (the node that serves the guest), across the mesh, and at the far end."""
+        question = self.question
+        hub = question.entrance.name
+        admission = file_steps.examine_admission(question.source, guest, self.witnesses.facts)
+        yield Finding.of(hub, "guest", admission)
+
+        if self.witnesses.get_running(hub) is None:
+            # The hub can't test anything, but the far end may still be able to.
+            yield self.witnesses.explain_silence(hub)
+            far = self._guess_far_end()
+            if far is not None and far != hub:
+                yield from self._walk_far_end(far)
+            return
+
+        if admission.state is StepState.GOOD:
+            yield from self._examine_way_to_hub(guest)
+
+        # The hub only tests the path. If it also tried to connect, its own access rights would apply, not the guest's.
+        leg = self._cross_mesh(port=_PATH_ONLY)
+        yield from leg.findings
+        if leg.end is not None:  # we know which node is at the far end
+            yield from self._walk_far_end(leg.end)
+
+    def _examine_way_to_hub(self, guest: GuestEntry) -> Iterator[Finding]:
+        """Have the hub test whether the guest's packets reach it, and whether it forwards the guests' network."""
+        question = self.question
+        hub = question.entrance.name
+        request = ExamineDevice(name=question.source, destination=question.subnet_host)
+        yield from self.witnesses.ask(hub, "device", request).findings
+
+        route_to_guest = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
+        yield _summarize(route_to_guest, "serving", f"{hub} forwards the guests' network")
+
+    def _cross_mesh(self, port: int) -> Leg:
+        """Have the first node on the path, which must be running, test its way to the destination.
+
+        It also tries to connect to `port`, unless that is `_PATH_ONLY`.
+        """
+        destination = self.question.destination
+        if isinstance(destination, Member):
+            return self._examine_tunnel(destination.name, port)
+        return self._examine_route(destination, port)
+
+    def _examine_tunnel(self, far: Name, port: int) -> Leg:
+        """Have the first node on the path test its tunnel to the node `far`."""
+        near = self.question.entrance.name
+        if far == near:  # a guest connects to its own hub, which takes no tunnel between nodes
+            return Leg([], end=far)
+        leg = self.witnesses.ask(near, "tunnel", ExamineTunnel(name=far, port=port))
+        return Leg(leg.findings, end=far)
+
+    def _examine_route(self, address: Address, port: int) -> Leg:
+        """Have the first node on the path test its route to an address in a subnet, or explain why it has none."""
+        near = self.question.entrance.name
+        running = self.witnesses.get_running(near)
+        if running is not None and file_steps.find_routed_subnet(running, address) is None:
+            advertised = find_advertised_subnet(self.witnesses.list_nodes().values(), address)
+            step = file_steps.explain_missing_route(self.witnesses.file, near, address, advertised)
+            return Leg([Finding.of(near, "subnet", step)])
+        return self.witnesses.ask(near, "subnet", ExamineRoute(address=address, port=port))
+
+    def _guess_far_end(self) -> Name | None:
+        """Return the last node on the path without asking the first. Of several gateways, prefer a live one."""
+        destination = self.question.destination
+        if isinstance(destination, Member):
+            return destination.name
+        nodes = self.witnesses.list_nodes().values()
+        gateways = [node for node in nodes if find_advertised_subnet([node], destination)]
+        for gateway in gateways:
+            if gateway.is_live:
+                return gateway.name
+        return gateways[0].name if gateways else None
+
+    def _walk_far_end(self, far: Name, *, tests_tunnel: bool = False) -> Iterator[Finding]:
+        """Yield the steps at the node `far`, which is the destination, or the gateway of its subnet.
+
+        With `tests_tunnel`, that node also tests the tunnel, because the source can't be asked to.
+        """
+        question = self.question
+        witnesses = self.witnesses
+        witnesses.meet([far.raw])
+        is_running = witnesses.get_running(far) is not None
+        if not is_running:
+            yield witnesses.explain_silence(far)
+        elif tests_tunnel and far != question.source:
+            yield from witnesses.ask(far, "tunnel", ExamineTunnel(name=question.source)).findings
+
+        rules = file_steps.examine_rules(witnesses.file, question, far, witnesses.facts.get(far.raw))
+        yield Finding.of(far, "rules", rules)
+        if question.guest is not None:
+            yield from self._examine_forwarding(question.guest, far)
+        if is_running:
+            yield from self._examine_running_far_end(far, is_allowed=rules.state is StepState.GOOD)
+
+    def _examine_running_far_end(self, far: Name, *, is_allowed: bool) -> Iterator[Finding]:
+        """Yield the last steps, which the node `far` has to test itself.
+
+        `is_allowed` says whether its access rules allow the connection. If they don't, it has no replies to route.
+        """
+        guest = self.question.guest
+        if guest is not None and is_allowed:
+            hub = self.question.entrance.name
+            if far != hub:
+                yield self._examine_return_path(guest, far)
+        yield from self._examine_firewall(far)
+        yield from self._examine_service(far)
+
+    def _examine_service(self, far: Name) -> Sequence[Finding]:
+        """Have the last node test whether a program accepts connections, on that node itself or in its subnet."""
+        question = self.question
+        if question.subnet_host is None:
+            return self.witnesses.ask(far, "service", ExamineService(port=question.port)).findings
+        leg = self.witnesses.ask(far, "service", ExamineRoute(address=question.subnet_host, port=question.port))
+        return [_summarize(leg, "service", f"{question.target} accepts a connection from {far}")]
+
+    def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
+        """Yield the steps by which the hub (the node that serves the guest) passes the guest's packets on to `far`."""
+        hub = self.question.entrance.name
+        running = self.witnesses.get_running(hub)
+        if running is None:
+            return
+
+        yield from self._examine_subnet_access(guest, running)
+        if far != hub:  # if the hub is itself the far end, its firewall is examined later
+            yield from self._examine_firewall(hub)
+
+    def _examine_subnet_access(self, guest: GuestEntry, running_hub: Running) -> Iterator[Finding]:
+        """Yield whether the hub lets the guest into the destination's subnet, if that step applies."""
+        hub = self.question.entrance.name
+        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
+        if served is None:  # the hub doesn't serve this guest
+            return
+        address = self.question.subnet_host
+        if address is None:  # the destination is a node
+            return
+        subnet = file_steps.find_routed_subnet(running_hub, address)
+        if subnet is None:  # the hub has no route there
+            return
+
+        step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
+        yield Finding.of(hub, "reach", step)
+
+    def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
+        """Return whether the node `far` routes its replies to the guest through the hub."""
+        hub = self.question.entrance.name
+        leg = self.witnesses.ask(far, "return path", ExamineRoute(address=guest.address))
+        if leg.end not in (None, hub):
+            fault = Fault.NOT_APPLIED(difference=f"{far} sends its replies to {leg.end} instead of {hub}")
+            return Finding.of(far, "return path", broken(fault))
+        return _summarize(leg, "return path", f"{far} routes its replies through {hub}")
+
+    def _examine_firewall(self, name: Name) -> Sequence[Finding]:
+        """Have a node on the path check whether other programs' firewall rules block the connection."""
+        question = self.question
+        running = self.witnesses.get_running(name)
+        if running is None or question.source_address is None or question.address is None:
+            return [Finding.of(name, "firewall", unknown("not tested because the address of one end is unknown"))]
+
+        guest = question.guest
+        source_net = running.net
+        if guest is not None:
+            source_net = self.witnesses.file.inventory.guest_nets[guest.via].net
+        request = ExamineFirewall(
+            source=question.source_address,
+            source_net=source_net,
+            is_own_guest=guest is not None and name == question.entrance.name,
+            address=question.address,
+            port=question.port,
+        )
+        return self.witnesses.ask(name, "firewall", request).findings
+
+
+def find_culprit(findings: Sequence[Finding]) -> Finding | None:
+    """Return the broken step to fix first, if any. A node gives no fix for one that doesn't affect the connection."""
+    broken_steps = [finding for finding in findings if finding.state is StepState.BROKEN]
+    for finding in broken_steps:
+        if finding.fix:
+            return finding
+    return broken_steps[0] if broken_steps else None
+
+
+def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
+    """Return one step in place of a leg's: its culprit, or else the first that is unknown, or else a good one."""
+    culprit = find_culprit(leg.findings)
+    if culprit is not None:
+        return replace(culprit, step=step)
+    for finding in leg.findings:
+        if finding.state is StepState.UNKNOWN:
+            return replace(finding, step=step)
+    return replace(leg.findings[0], step=step, text=good_text)

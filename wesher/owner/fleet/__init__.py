@@ -1,0 +1,1 @@
+"""The mesh as a survey has found it. Nothing here does I/O. Start at fleet.py."""

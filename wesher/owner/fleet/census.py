@@ -1,0 +1,260 @@
+"""What the running nodes say about the mesh's owners and members, and how that compares with the mesh file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from privhelper.addressing import Network
+from privhelper.owner import is_signed
+from wesher.common.admission.encoding import encode_key
+from wesher.common.admission.statements import Statements
+from wesher.common.mesh_file.inventory import Inventory, OwnerEntry
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import (
+    Facts,
+    Member,
+    Running,
+)
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+
+_BY_LIVENESS: Final = ("alive", "suspect", "failed", "absent", "left", "revoked")
+_HOST_NAME: Final = re.compile("[A-Za-z0-9._-]{1,64}")  # nothing that a shell would interpret
+
+
+def list_running(facts: Mapping[str, Facts | None]) -> dict[str, Running]:
+    """Return the state of each node on which wesher is running. The facts of a host without wesher are None."""
+    nodes = {}
+    for name, host_facts in facts.items():
+        if host_facts is not None and host_facts.running is not None:
+            nodes[name] = host_facts.running
+    return nodes
+
+
+def list_members(node: Running) -> list[Member]:
+    """Return the members that a node really knows. While it waits for its approval, it also lists the contact from its
+    token, but without a key, and that one is left out."""
+    is_waiting = node.owners and node.unsigned != "all" and not node.is_approved
+    if is_waiting:
+        return [member for member in node.members if member.public_key]
+    return list(node.members)
+
+
+def chain_members(nodes: Iterable[Running]) -> Iterator[Member]:
+    """Yield every entry of each node's member list, so the same member usually comes several times."""
+    for node in nodes:
+        yield from node.members
+
+
+def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member]:
+    """Return the members apart from the `known` names and the revoked ones, sorted by name. Where the nodes disagree
+    about a member, the most alive view of it counts."""
+    most_alive: dict[str, Member] = {}
+    for node in nodes:
+        for member in list_members(node):
+            name = member.name.raw
+            if name in known:
+                continue
+            if name not in most_alive or _is_more_alive(member, most_alive[name]):
+                most_alive[name] = member
+
+    members = [most_alive[name] for name in sorted(most_alive)]
+    return [member for member in members if member.state != "revoked"]
+
+
+def _is_more_alive(member: Member, other: Member) -> bool:
+    return _BY_LIVENESS.index(member.state) < _BY_LIVENESS.index(other.state)
+
+
+def list_unlisted(nodes: Iterable[Running], inventory: Inventory) -> list[Member]:
+    """Return the members that the file has forgotten. Go nodes and those that a token has admitted don't count, because
+    nobody logs in to them."""
+    members = list_others(nodes, inventory.nodes)
+    return [member for member in members if member.is_expected and not member.token and not member.is_go]
+
+
+def describe_unlisted(members: Collection[Member]) -> str:
+    names = abbreviate_list([member.name for member in members])
+    return (
+        f"the mesh file has no login for {names}; if your copy is up to date, add one with `wesher-owner add`, or "
+        "write ssh = false in its section"
+    )
+
+
+def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
+    """Raise CommandError if the file omits a node, because a check that skips one must not pass."""
+    unlisted = list_unlisted(nodes, inventory)
+    if unlisted:
+        raise CommandError(describe_unlisted(unlisted))
+
+
+def list_names(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
+    """Return the names of all nodes in the file or in the mesh, escaped so that they are safe to show."""
+    names = list(inventory.nodes)
+    names += [str(member.name) for member in list_others(nodes, inventory.nodes)]
+    return names
+
+
+def list_other_owners(nodes: Iterable[Running], inventory: Inventory) -> list[OwnerEntry]:
+    """Return the owners that some node has and the file lacks."""
+    keys: list[bytes] = []
+    for node in nodes:
+        keys += node.owners
+    return [OwnerEntry(key) for key in dict.fromkeys(keys) if key not in inventory.owner_keys]
+
+
+def list_unanimous_owners(owners: Iterable[OwnerEntry], nodes: Collection[Running]) -> list[OwnerEntry]:
+    """Return those of the `owners` that every node has."""
+    unanimous = []
+    for owner in owners:
+        if all(owner.key in node.owners for node in nodes):
+            unanimous.append(owner)
+    return unanimous
+
+
+def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
+    """Describe each owner on whom the nodes and the file disagree. Either may be out of date, so no fix copies the
+    file's whole list."""
+    if not inventory.owners:
+        return
+    yield from _describe_missing_owners(nodes, inventory)
+    for owner in list_other_owners(nodes.values(), inventory):
+        obeying = abbreviate_list([name for name, node in nodes.items() if owner.key in node.owners])
+        yield (
+            f"{owner} is an owner of {obeying}, but is not in the mesh file; if your copy is up to date, run: "
+            f"wesher-owner owners remove {owner.fingerprint}"
+        )
+
+
+def _describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
+    for owner in inventory.owners:
+        lacking = [name for name, node in nodes.items() if owner.key not in node.owners]
+        if lacking:
+            yield (
+                f"{owner} is in the mesh file, but is not an owner of {abbreviate_list(lacking)}, and may have been "
+                "removed; update your copy or, if they should be one, pass their key to `wesher-owner owners add`"
+            )
+
+
+def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -> None:
+    """Raise CommandError unless the file's owners are fit to give to a new node.
+
+    An old checkout or a reverted commit needs no `trust`, and would bring back an owner who has left. So it is an error
+    if even one node lacks an owner of the file, since the others may have missed the removal. An owner that the file
+    lacks is only an error if all the nodes have them.
+    """
+    owned_nodes = {name: node for name, node in nodes.items() if node.owners}
+    other_owners = list_other_owners(owned_nodes.values(), inventory)
+    if list_unanimous_owners(other_owners, owned_nodes.values()):
+        differences = list(compare_owners(owned_nodes, inventory))
+    else:
+        differences = list(_describe_missing_owners(owned_nodes, inventory))
+    if differences:
+        raise CommandError(differences[0])
+
+
+def quote_unsigned(nodes: Mapping[str, Running]) -> None:
+    """Point out each node's `unsigned` setting, if it has one. That gives the rights of some names to anyone with the
+    cluster key, and the file has no say in it."""
+    for name, node in nodes.items():
+        if node.unsigned:
+            terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"])
+
+
+def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
+    """Return the names that may be in `unsigned`: those of the Go nodes that the `nodes` still know.
+
+    A Go node runs the original wesher, and can't be approved. Anyone with the cluster key can pose as one, under the
+    name of another device. If that name got into `unsigned`, they would gain that device's access. So the names of
+    logins, guests and approved nodes are left out. Access rules ignore case, and so does this comparison.
+    """
+    reserved_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
+    for node in nodes:
+        for certificate in Statements(node.statements).certificates:
+            reserved_names.add(certificate.name.lower())
+
+    go_names = set()
+    for member in chain_members(nodes):
+        name = member.name.raw
+        if member.is_go and name.lower() not in reserved_names and name != "all":  # "all" would mean every node
+            go_names.add(name)
+    return go_names
+
+
+def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> str:
+    """Return the arguments of `wesher set` that leave only `go_names` in a node's `unsigned`, or "" if it has no other.
+
+    They never add a name, because a node has supplied both lists. The change is forced, since it may well cut off a
+    node that has taken one of the names."""
+    surplus = [name for name in unsigned if name not in go_names]
+    if not surplus:
+        return ""
+    has_go_name = len(surplus) < len(unsigned)
+    if has_go_name and all(_HOST_NAME.fullmatch(name) for name in surplus):
+        return f"--force unsigned-={','.join(surplus)}"
+    return "--force unsigned="
+
+
+def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:
+    """Return a sentence about the first node that doesn't see another one alive, or "" if all see each other. With
+    `signers`, they must also see each other as approved by one of those."""
+    for name, node in nodes.items():
+        seen_names = _list_seen_names(node, signers)
+        for other in nodes:
+            if other == name or other in seen_names:
+                continue
+            if signers is None:
+                return f"{name} cannot see {other}"
+            return f"{name} cannot see {other} as an approved node"
+    return ""
+
+
+def _list_seen_names(node: Running, signers: Collection[bytes] | None) -> set[str]:
+    """Return the names of the members that the node sees alive and, with `signers`, approved by one of those."""
+    names = set()
+    for member in node.members:
+        is_accepted = signers is None or member.signer in signers
+        if member.state == "alive" and is_accepted:
+            names.add(member.name.raw)
+    return names
+
+
+def pool_statements(nodes: Iterable[Running], owners: Sequence[bytes], net: Network) -> list[SignedStatement]:
+    """Return each statement that any of the nodes holds, once, provided that one of the `owners` has signed it."""
+    offered: list[SignedStatement] = []
+    for node in nodes:
+        offered += node.statements
+
+    unique = dict.fromkeys(offered)
+    return [signed for signed in unique if is_signed(tuple(owners), net, signed.statement, signed.signature)]
+
+
+def list_tokens(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
+    """Return the patterns of the tokens that aren't revoked. The `nodes` must have been asked for their statements."""
+    if not inventory.net:
+        return []
+    signed = pool_statements(nodes, inventory.owner_keys, inventory.net)
+    return sorted({f"{Name(token.prefix)}*" for token in Statements(signed).tokens})
+
+
+def find_approved_keys(inventory: Inventory, facts: Mapping[str, Facts], revoked: Collection[str]) -> dict[str, bytes]:
+    """Return the keys that the running nodes claim to have, if an owner has approved them under those names.
+
+    The `facts` must include the statements. `revoked` has the user's own revocations, which no node can hide.
+    """
+    if inventory.net is None:
+        return {}
+    nodes = list_running(facts)
+    signed = pool_statements(nodes.values(), inventory.owner_keys, inventory.net)
+
+    approved = {}
+    for certificate in Statements(signed).certificates:
+        node = nodes.get(certificate.name)
+        if node is None or node.public_key != certificate.public_key:
+            continue
+        if encode_key(certificate.public_key) not in revoked:
+            approved[certificate.name] = certificate.public_key
+    return approved

@@ -1,0 +1,64 @@
+"""How a node with a login differs from the mesh file."""
+
+from __future__ import annotations
+
+from wesher.common.config.changes import BY_VARIABLE, add_resets, list_differences
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.protocol import Facts, Running
+from wesher.owner.fleet import census
+from wesher.owner.fleet.guests import read_settings_in_force
+
+
+def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
+    """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
+    wanted = select_changes(file, facts)
+    changes = list_differences(read_settings_in_force(facts), wanted)
+    return [change.option.name for change in changes]
+
+
+def select_changes(file: MeshFile, facts: Facts) -> dict[str, str]:
+    """Return the values that the file gives the node, including the empty ones of the settings that it resets."""
+    set_by_file = [variable for variable in facts.from_file if variable in BY_VARIABLE]
+    return add_resets(file.select(facts.name.raw), set_by_file)
+
+
+def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
+    """Return the differences between a node and the file that `apply` never fixes, as a message for each setting.
+
+    The messages are safe to show. The only words in them that the node can choose are plain host names, in the command
+    that removes those names from its setting `unsigned`.
+    """
+    texts = {}
+    owner_differences = list(census.compare_owners({name: node}, inventory))
+    if owner_differences:
+        texts["owner"] = owner_differences[0]
+    if node.owners and not node.is_approved:
+        texts["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
+
+    unsigned_problem = _find_unsigned_problem(inventory, name, node)
+    if unsigned_problem:
+        texts["unsigned"] = unsigned_problem
+
+    if inventory.net is not None and inventory.net != node.net:
+        texts["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
+    fixed_address = inventory.addresses.get(name.lower(), node.address)
+    if fixed_address != node.address:
+        texts["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed_address}"
+    return texts
+
+
+def _find_unsigned_problem(inventory: Inventory, name: str, node: Running) -> str:
+    """Return a text with the fix if the node admits anyone but Go nodes without approval, or else ""."""
+    if not node.unsigned:
+        return ""
+    if node.unsigned == "all":
+        return f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
+
+    fix = census.make_unsigned_fix(node.unsigned.split(","), census.list_go_names([node], inventory))
+    if not fix:
+        return ""
+    return (
+        f"{name} admits anyone with the cluster key under a name that is not a Go node's; run: "
+        f"wesher-owner run {name} set {fix}"
+    )

@@ -1,0 +1,174 @@
+"""What a guest can reach, by the settings that are in force."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address, Network
+from privhelper.options import AcceptedSubnet
+from wesher.common.config.guests import parse_guests
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.inventory import Inventory, matches
+from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile
+from wesher.common.rpc.protocol import Facts, Guest, ServeGuests
+from wesher.common.wording.text import Name, abbreviate_list, format_duration
+from wesher.owner.fleet.guest_routes import select_guest_routes
+
+
+class ServedGuest(NamedTuple):
+    """A guest as its serving node, `via`, reports it."""
+
+    via: str
+    guest: Guest
+
+    def is_routed_to(self, networks: Sequence[Network]) -> bool:
+        """Return whether its serving node forwards its packets to any of these."""
+        for reached in self.guest.reach:
+            for network in networks:
+                if reached.overlaps(network):
+                    return True
+        return False
+
+
+class KnownGuests(NamedTuple):
+    """How one node tells guests apart. A node without rules admits every address in the subnets that it accepts.
+
+    `accepted` is None if that setting is unknown.
+    """
+
+    node: str
+    names: Mapping[Address, str]
+    unfiltered: Sequence[Network]
+    accepted: Sequence[AcceptedSubnet] | None = None
+
+    @classmethod
+    def read(cls, node: str, settings: Mapping[str, str]) -> KnownGuests:
+        """Return what a node's `settings` say about guests. They come from `read_settings_in_force`, or the file."""
+        accepted = Settings(settings).parse_if_valid("accept-routes") or ()
+        unfiltered = []
+        if not settings.get(ALLOW):
+            unfiltered = [subnet.network for subnet in accepted]
+        names: dict[Address, str] = {guest.address: guest.name for guest in parse_guests(settings.get(GUESTS, ""))}
+        return cls(node=node, names=names, unfiltered=unfiltered, accepted=accepted)
+
+    def identify(self, served: ServedGuest) -> str | None:
+        """Return the name by which this node's rules judge the guest, or None if it takes no packet from it."""
+        via, guest = served
+        if guest.is_expired:
+            return None
+        if via == self.node:
+            return guest.name.raw
+        if not guest.is_from_file or guest.address is None:  # it is masqueraded as its serving node
+            return via
+
+        if not self._accepts(guest.address, via):
+            return None
+        if any(guest.address in subnet for subnet in self.unfiltered):
+            return guest.name.raw
+        return self.names.get(guest.address)
+
+    def _accepts(self, address: Address, via: str) -> bool:
+        """Return whether this node accepts packets from `address` through the node `via`.
+
+        It doesn't if `via` used to serve the guests, and has missed that they have moved.
+        """
+        if self.accepted is None:
+            return True
+        for subnet in self.accepted:
+            if address not in subnet.network:
+                continue
+            if not subnet.gateways or matches(subnet.gateways, via):  # without any, every gateway is accepted
+                return True
+        return False
+
+
+def read_settings_in_force(facts: Facts) -> dict[str, str]:
+    """Return a node's saved settings, but with the rules, guests and accepted routes that it runs with."""
+    settings = dict(facts.settings)
+    if node := facts.running:
+        settings |= {ALLOW: node.allow, GUESTS: node.guests, ACCEPT_ROUTES: node.accept_routes}
+    return settings
+
+
+def list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
+    """Return the guests that any of these nodes serves."""
+    served = []
+    for name, node in facts.items():
+        served += [ServedGuest(name, guest) for guest in node.guests]
+    return served
+
+
+def drop_guest_nets(subnets: Iterable[Network], inventory: Inventory) -> list[Network]:
+    """Return the `subnets` without the guests' networks. Nobody can connect to those; they only carry replies."""
+    guest_nets = {served.net for served in inventory.guest_nets.values()}
+    return [subnet for subnet in subnets if subnet not in guest_nets]
+
+
+MAX_CLOCK_SKEW_S: Final = 300
+"""The measurement includes the time that the request takes to get there, which can be long on a busy host."""
+
+
+def find_expiry_problem(inventory: Inventory, node: Facts) -> str:
+    """Return why the file's guests wouldn't expire on time on this node, with the fix, or "" if they would."""
+    guests = inventory.list_guests_of(node.name.raw)
+    expiring = abbreviate_list([name for name, entry in guests.items() if entry.expires_at is not None])
+    if not expiring:
+        return ""
+
+    if not node.can_expire_guests:
+        return (
+            f"{node.name} cannot make {expiring} expire, which takes nftables 0.9.3 and Linux 5.4; "
+            "upgrade those, or delete the expires line, and revoke the guest when its time is up"
+        )
+    if node.clock_skew_s > MAX_CLOCK_SKEW_S:
+        return (
+            f"the clocks of {node.name} and this computer differ by {format_duration(node.clock_skew_s)}, so "
+            f"{expiring} may expire at the wrong time; set the one that is wrong"
+        )
+    return ""
+
+
+def make_request(file: MeshFile, node: str) -> ServeGuests:
+    """Return what the file has this node serve."""
+    inventory = file.inventory
+    if node not in inventory.guest_nets:
+        return ServeGuests(net=None)
+
+    routes = select_guest_routes(file, node)
+    guests = []
+    for name, entry in inventory.list_guests_of(node).items():
+        guests.append(replace(to_guest(name, entry), reach=routes[name]))
+    served = inventory.guest_nets[node]
+    return ServeGuests(net=served.net, host=served.endpoint.host, port=served.endpoint.port, guests=tuple(guests))
+
+
+def to_guest(name: str, entry: GuestEntry) -> Guest:
+    """Return a guest of the file in the form in which a node serves it, but with an empty `reach`."""
+    return Guest(
+        name=Name(name),
+        reach=(),
+        address=entry.address,
+        public_key=entry.public_key,
+        has_names=entry.has_names,
+        has_exit=entry.has_exit,
+        is_from_file=True,
+        expires_at=entry.expires_at,
+    )
+
+
+def can_have_guests(inventory: Inventory) -> bool:
+    return bool(inventory.owners) and inventory.net is not None and inventory.net.version == 4
+
+
+def find_heir(inventory: Inventory, node: Facts) -> str:
+    """Return the other node to which the file gives the guest-key that this one has, or "" if there is none."""
+    interface = node.guest_interface
+    if interface is None or not interface.is_from_file:
+        return ""
+    for name, served in inventory.guest_nets.items():
+        if served.key == interface.public_key and name != node.name.raw:
+            return name
+    return ""

@@ -1,0 +1,1 @@
+"""Change the nodes. Start at rollout.py, which carries out a plan."""

@@ -1,0 +1,147 @@
+"""Carry a guest-key, by which the devices know their serving node, between the nodes and this computer's copies
+(local/key_copies.py).
+
+Its private half only ever goes from an owner's computer to an approved node that the trusted file names, and is
+encrypted for that node's key. Without it, the node waits, because a new key would cut off every device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from wesher.common.admission.encoding import encode_key
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts, GetGuestKey, GuestKey
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.local.key import OwnerKey
+from wesher.owner.local.key_copies import KeyCopies, derive_public_key
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import HostError
+
+
+@dataclass(eq=False)
+class GuestKeys:
+    """The keys that one command can get at. `copies` is None unless the user is an owner."""
+
+    session: Session
+    copies: KeyCopies | None
+    _private_keys: dict[bytes, bytes] = field(default_factory=dict, repr=False)  # by their public keys
+
+    def hold(self, private_key: bytes) -> bytes:
+        """Keep a key in memory for the rest of this command, and return its public key."""
+        public_key = derive_public_key(private_key)
+        self._private_keys[public_key] = private_key
+        return public_key
+
+    def is_held(self, public_key: bytes) -> bool:
+        return public_key in self._private_keys
+
+    def can_obtain(self, public_key: bytes, facts: Mapping[str, Facts]) -> bool:
+        """Return whether `obtain` has anywhere to get this key from."""
+        if public_key in self._private_keys:
+            return True
+        if self.copies is None:  # the user isn't an owner
+            return False
+        return self.copies.has(public_key) or bool(_list_holders(public_key, facts))
+
+    def obtain(self, public_key: bytes, facts: Mapping[str, Facts]) -> bytes:
+        """Return the private half of a guest-key: from memory, or else from this computer's copy, or else from a node.
+
+        If the key comes from a node, also save a copy on this computer.
+
+        Raises CommandError if the user isn't an owner, the copy doesn't open, or no node hands the key over.
+        """
+        if public_key in self._private_keys:
+            return self._private_keys[public_key]
+        if self.copies is None:  # the user isn't an owner
+            raise CommandError("only an owner can hand it out")
+
+        if self.copies.has(public_key):
+            terminal.say(f"opening your copy of the guest-key {encode_key(public_key)}")
+            self.hold(self.copies.open(public_key))
+        else:
+            self.fetch_into_memory(public_key, facts)
+            self.copies.save(self._private_keys[public_key])
+        return self._private_keys[public_key]
+
+    def fetch_into_memory(self, public_key: bytes, facts: Mapping[str, Facts]) -> None:
+        """Get a private key from one of the nodes in `facts`, and keep it in memory. Raises CommandError unless a node
+        hands over that very key."""
+        holders = _list_holders(public_key, facts)
+        for name in holders:
+            try:
+                answer = self.session.hosts[name].ask(GetGuestKey(), GuestKey)
+            except HostError as error:
+                terminal.quote(name, error.lines)
+                continue
+            if self.hold(answer.private_key) == public_key:
+                return
+
+        asked = abbreviate_list(holders) or "no node"
+        raise CommandError(f"{asked} has not handed over the key that the devices know")
+
+    def keep_copies(self, inventory: Inventory, facts: Mapping[str, Facts]) -> None:
+        """Save a copy of each guest-key that this computer has no copy of yet.
+
+        The key comes from memory, or else from its serving node. If that fails, warn and go on. Do nothing unless the
+        user is an owner.
+        """
+        if self.copies is None:  # the user isn't an owner
+            return
+        for name in _list_uncopied(self.copies, inventory):
+            public_key = inventory.guest_nets[name].key
+            sources = {name: facts[name]} if name in facts else {}
+            if public_key is None or not self.can_obtain(public_key, sources):
+                continue
+
+            try:
+                if public_key not in self._private_keys:
+                    self.fetch_into_memory(public_key, sources)
+                terminal.say(f"saving a copy of the guest-key of {name}, which only {self.copies.owner.path} opens")
+                self.copies.save(self._private_keys[public_key])
+            except CommandError as error:
+                terminal.warn(f"you have no copy of the guest-key of {name} yet: {error}")
+
+
+def list_missing_copies(key: OwnerKey, inventory: Inventory, facts: Mapping[str, Facts]) -> Iterator[str]:
+    """Yield a warning for each serving node that the user couldn't replace without editing its devices."""
+    for name, served in inventory.guest_nets.items():
+        interface = facts[name].guest_interface if name in facts else None
+        if served.key is None and interface is not None and inventory.list_guests_of(name):
+            yield (
+                f"the file lacks the key of {name}'s guests, so losing {name} would mean editing every device; add "
+                f'guest-key = "{encode_key(interface.public_key)}" to its section, and run `trust` and `apply`'
+            )
+
+    copies = KeyCopies.find(key, inventory)
+    if copies is None:
+        return
+    for name in _list_uncopied(copies, inventory):
+        yield f"you have no copy of the guest-key of {name}, so you couldn't replace that node; run: wesher-owner apply"
+
+
+def recommend_new_key(inventory: Inventory, names: Collection[str], holder: str) -> Iterator[str]:
+    """Yield the advice for each of these nodes that serves guests, now that a `holder` of its key is locked out."""
+    for name in names:
+        if inventory.list_guests_of(name):
+            yield (
+                f"{holder} may have the key by which the guests know {name}, and could pose as that node. To replace "
+                f"it, which means editing each device, run: wesher-owner guest new-key {name}"
+            )
+
+
+def _list_uncopied(copies: KeyCopies, inventory: Inventory) -> list[str]:
+    """Return the serving nodes whose guest-key has no copy."""
+    return [name for name, served in inventory.guest_nets.items() if served.key and not copies.has(served.key)]
+
+
+def _list_holders(public_key: bytes, facts: Mapping[str, Facts]) -> list[str]:
+    """Return the nodes that say that their guests' interface has this key."""
+    holders = []
+    for name, node in facts.items():
+        if node.guest_interface and node.guest_interface.public_key == public_key:
+            holders.append(name)
+    return holders

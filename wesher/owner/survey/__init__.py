@@ -1,0 +1,1 @@
+"""Ask the nodes, without changing them. Start at survey.py."""

@@ -1,0 +1,264 @@
+"""Test whether devices can connect to a guest-endpoint.
+
+The serving node briefly admits a throwaway peer (admin/rpc/probes.py), and this computer shakes hands with each address
+of the endpoint. Comparing addresses instead would misjudge a floating one, and miss a closed port. A permanent key
+would also be answered by a machine that the node has replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.common.config.options import Contact
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.rpc.protocol import AdmitProbe, DismissProbe, Done, ProbeAdmission
+from wesher.common.wire.endpoint import is_private
+from wesher.owner import process, terminal
+from wesher.owner.fleet.endpoints import EndpointCheck, Result, name_guests
+from wesher.owner.remote import handshake, paths
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import Host, HostError
+
+_MAX_ADDRESSES: Final = 4
+"""How many addresses of the endpoint are tried, and as many again of the node's login. Even if all are silent, the test
+ends within the probe's lifetime."""
+
+
+def verify_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]) -> bool:
+    """Test the endpoints of these nodes, and tell the user the results. Return False if guests certainly can't connect.
+
+    This raises no CommandError and sets no host aside, so it can follow any change.
+    """
+    checks = check_endpoints(session, inventory, nodes)
+    for name, check in checks.items():
+        if check.result in (Result.ANSWERS, Result.UNCHECKED):
+            terminal.say(f"{name}: {check.text}")
+        else:
+            terminal.warn(f"{name}: {check.text}")
+        terminal.quote(name, check.remarks)
+    return not any(check.is_failure for check in checks.values())
+
+
+def check_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]) -> dict[str, EndpointCheck]:
+    """Return a result for each of these nodes that has guests in the file, even if the session can't reach it."""
+    hubs = [name for name in nodes if inventory.list_guests_of(name)]
+    testable = [name for name in hubs if name in session.working]
+    activity = "testing its guest-endpoint"
+
+    def check(host: Host) -> EndpointCheck:
+        with terminal.track(host.name, activity):
+            return _EndpointTest(host, inventory, session.is_avoided).run()
+
+    terminal.announce(testable, activity)
+    checks, failures = session.try_each(check, testable)
+
+    for name in hubs:
+        endpoint = inventory.guest_nets[name].endpoint
+        if name in failures:
+            checks[name] = _leave_unchecked(endpoint, "the node did not take part", failures[name].lines)
+        elif name not in checks:
+            checks[name] = _leave_unchecked(endpoint, "that takes a working login")
+    return {name: checks[name] for name in hubs}
+
+
+def _leave_unchecked(endpoint: Contact, reason: str, remarks: Sequence[str] = ()) -> EndpointCheck:
+    return EndpointCheck(Result.UNCHECKED, f"the guest-endpoint {endpoint} was not checked, because {reason}", remarks)
+
+
+@dataclass(eq=False)
+class _EndpointTest:
+    """One node's test. `is_avoided` tells whether a name or an address may lead to a host that is being locked out."""
+
+    host: Host
+    inventory: Inventory
+    is_avoided: Callable[[str], bool]
+    _probe: handshake.Probe = field(default_factory=handshake.Probe)
+    _answering: list[Address] = field(default_factory=list)
+    _silent: list[Address] = field(default_factory=list)
+    _skipped: dict[Address, str] = field(default_factory=dict)  # with the reason for each
+
+    @property
+    def _endpoint(self) -> Contact:
+        return self.inventory.guest_nets[self.host.name].endpoint
+
+    @property
+    def _guests(self) -> str:
+        return name_guests(self.inventory, self.host.name)
+
+    def run(self) -> EndpointCheck:
+        """Test whether the node's endpoint answers a WireGuard handshake from this computer, and return the result.
+
+        We shake hands as a throwaway peer, the probe, which the node admits for the length of the test. Raises
+        HostError if the request to admit the probe fails.
+        """
+        if self.is_avoided(self._endpoint.host):
+            return _leave_unchecked(self._endpoint, "it may lead to a host that is being locked out")
+
+        addresses = _resolve(self._endpoint.host)
+        login_addresses = [address for address in self._list_login_addresses() if address not in addresses]
+
+        request = AdmitProbe(public_key=self._probe.public_key, preshared_key=self._probe.preshared_key)
+        admission = self.host.ask(request, ProbeAdmission)
+        node_key = admission.public_key
+        if node_key is None:  # the node only reports a key if its interface for guests is up
+            text = (
+                f"its interface for guests is down or missing, which cuts off {self._guests}; run: wesher-owner apply"
+            )
+            return EndpointCheck(Result.NOT_SERVED, text)
+
+        try:
+            mismatch = self._find_mismatch(admission)
+            if mismatch:
+                return EndpointCheck(Result.NOT_SERVED, mismatch)
+
+            self._try_addresses(node_key, addresses)
+            if any(address in self._silent for address in addresses):
+                # Either the port is closed, or the endpoint leads to another machine. To tell which, also try the
+                # addresses at which ssh reaches the node.
+                self._try_addresses(node_key, login_addresses)
+        finally:
+            with suppress(HostError):  # if this fails, a timer on the node removes the probe
+                self.host.ask(DismissProbe(public_key=self._probe.public_key), Done)
+        return self._judge(addresses)
+
+    def _find_mismatch(self, admission: ProbeAdmission) -> str:
+        """Return a text with the fix if the node's interface has another port or key than the file, or else ""."""
+        if admission.port != self._endpoint.port:
+            return f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
+        file_key = self.inventory.guest_nets[self.host.name].key
+        if file_key is not None and file_key != admission.public_key:
+            return "it lacks the guest-key in the file; run: wesher-owner apply"
+        return ""
+
+    def _list_login_addresses(self) -> list[Address]:
+        """Return where ssh reaches the node. Behind a proxy, only a public address means the same on this computer."""
+        hostname = self.host.configuration.get("hostname", "")
+        if not hostname:
+            return []
+        addresses = _resolve(hostname)
+        if self.host.proxy:
+            return [address for address in addresses if not is_private(address)]
+        return addresses
+
+    def _try_addresses(self, node_key: bytes, addresses: Iterable[Address]) -> None:
+        """Shake hands with each address that can be tested from here, and note why any other is skipped."""
+        for address in addresses:
+            if process.cancelled.is_set():
+                self._skipped[address] = "the command was interrupted"
+            elif self.is_avoided(str(address)):
+                self._skipped[address] = f"{address} may be a host that is being locked out"
+            elif self._is_through_mesh(address):
+                self._skipped[address] = f"this computer reaches {address} through the mesh, unlike a guest"
+            else:
+                self._try_address(node_key, address)
+
+    def _try_address(self, node_key: bytes, address: Address) -> None:
+        try:
+            has_answered = handshake.shake_hands(self._probe, node_key, address, self._endpoint.port)
+        except OSError:
+            self._skipped[address] = f"this computer has no route to {address}"
+            return
+        if has_answered:
+            self._answering.append(address)
+        else:
+            self._silent.append(address)
+
+    def _is_through_mesh(self, address: Address) -> bool:
+        """Return whether the address lies in the mesh, or a subnet route or this computer's own exit leads to it."""
+        source = paths.find_source_address(address)
+        return self._is_in_mesh(address) or (source is not None and self._is_in_mesh(source))
+
+    def _is_in_mesh(self, address: Address) -> bool:
+        """Return whether the address lies in the overlay net, or in a guest-net."""
+        if self.inventory.net is not None and address in self.inventory.net:
+            return True
+        return any(address in served.net for served in self.inventory.guest_nets.values())
+
+    def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
+        """Return the result for the endpoint, once `_try_addresses` has sorted each of its `addresses` into
+        `_answering`, `_silent` or `_skipped`. Those may also hold addresses at which ssh reaches the node."""
+        endpoint = self._endpoint
+        if not addresses:
+            text = (
+                f"the guest-endpoint {endpoint} does not resolve on this computer, so {self._guests} may be cut off; "
+                "if it has a typo, correct it in the mesh file and on each device"
+            )
+            return EndpointCheck(Result.SILENT, text)
+
+        silent = [address for address in addresses if address in self._silent]
+        if silent:
+            is_partial = any(address in self._answering for address in addresses)
+            return self._judge_silence(silent[0], is_partial=is_partial)
+
+        skip_reasons = [self._skipped[address] for address in addresses if address in self._skipped]
+        # From here on, each address has either answered or been skipped.
+        are_all_skipped = not self._answering
+        if are_all_skipped:
+            return _leave_unchecked(endpoint, skip_reasons[0])
+        if self.host.login.is_local:
+            text = f"the guest-endpoint {endpoint} answers on the node itself, but was not checked from outside"
+            return EndpointCheck(Result.UNCHECKED, text)
+        if skip_reasons:
+            text = f"the guest-endpoint {endpoint} answers at {self._answering[0]}, but was only partly checked"
+            return EndpointCheck(Result.UNCHECKED, f"{text}, because {skip_reasons[0]}")
+        return EndpointCheck(Result.ANSWERS, f"the guest-endpoint {endpoint} answers a handshake from this computer")
+
+    def _judge_silence(self, silent: Address, *, is_partial: bool) -> EndpointCheck:
+        """Return the result for an endpoint whose address `silent` doesn't answer.
+
+        `is_partial` means that another of the endpoint's addresses does answer.
+
+        The result is WRONG_ADDRESS if the node answers at some other address, and there is no harmless explanation for
+        the difference. Otherwise it is SILENT.
+        """
+        place = f"the guest-endpoint {self._endpoint}"
+        if str(silent) != self._endpoint.host:
+            place += f" ({silent})"
+
+        if not self._answering:
+            text = (
+                f"{place} does not answer a handshake, so {self._guests} may be cut off; either UDP port "
+                f"{self._endpoint.port} is closed or leads elsewhere, or this computer's network blocks it"
+            )
+            return EndpointCheck(Result.SILENT, text)
+
+        explanations = []
+        for answering in self._answering:
+            explanation = _find_harmless_explanation(silent, answering, is_partial=is_partial)
+            if explanation is None:
+                effect = "can cut off" if is_partial else "cuts off"
+                text = (
+                    f"it answers a handshake at {answering}, but not at {place}, which {effect} {self._guests}; point "
+                    "that address or name at this node, or change guest-endpoint"
+                )
+                return EndpointCheck(Result.WRONG_ADDRESS, text)
+            explanations.append(explanation)
+
+        text = f"it answers a handshake at {self._answering[0]}, but not at {place}, so {self._guests} may be cut off"
+        return EndpointCheck(Result.SILENT, f"{text}, unless {explanations[0]}")
+
+
+def _find_harmless_explanation(silent: Address, answering: Address, *, is_partial: bool) -> str | None:
+    """Return how guests might reach the silent address although this computer only reaches the other, or None."""
+    if is_private(answering) and not is_private(silent):
+        return "the router only forwards that port from outside"
+    if is_partial and silent.version != answering.version:
+        return f"only this computer's IPv{silent.version} is at fault"
+    return None
+
+
+def _resolve(name: str) -> list[Address]:
+    """Return the first few addresses of a name, or the address that it is."""
+    try:
+        return [ip_address(name)]
+    except ValueError:
+        addresses = []
+        for text in paths.look_up(name):
+            without_zone, _, _ = text.partition("%")
+            addresses.append(ip_address(without_zone))
+        return list(dict.fromkeys(addresses))[:_MAX_ADDRESSES]

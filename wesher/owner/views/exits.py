@@ -1,0 +1,109 @@
+"""What guests reach through their exits at the nodes' public addresses, by the filters that are in force."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from wesher.common.config.options import join_ports
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.policy.ports import ALL_TRAFFIC, Ports, intersect_ports
+from wesher.common.rpc.protocol import Facts, Guest
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner.fleet.guests import ServedGuest
+
+
+class ExitAccess(NamedTuple):
+    """What some guests reach at one public address of a node. The fields are those of --json."""
+
+    node: str
+    address: str
+    ports: str  # "all", "none", or as in a rule
+    via: str
+    admits: Sequence[str]
+
+    @property
+    def row(self) -> tuple[str, ...]:
+        return self.node, self.address, self.ports, self.via, abbreviate_list(self.admits, 20)
+
+
+@dataclass(frozen=True, slots=True)
+class ExitView:
+    """Answers for those of the `guests` that have an exit. `facts` include those of their serving nodes."""
+
+    facts: Mapping[str, Facts]
+    guests: Sequence[ServedGuest]
+
+    def _group_by_hub(self) -> dict[str, list[Guest]]:
+        guests_by_hub: dict[str, list[Guest]] = {}
+        for via, guest in self.guests:
+            if guest.has_exit and not guest.is_expired:
+                guests_by_hub.setdefault(via, []).append(guest)
+        return guests_by_hub
+
+    def _get_filter(self, hub: str) -> ExitFilter:
+        """Return the hub's filter, which only applies while the mesh file manages its guests."""
+        node = self.facts[hub]
+        if node.exit_filter and node.guest_interface and node.guest_interface.is_from_file:
+            return node.exit_filter
+        return ExitFilter()
+
+    def list_access(self, nodes: Collection[str], asked_ports: Ports = ALL_TRAFFIC) -> Iterator[ExitAccess]:
+        """Yield which of the `asked_ports` are open at each filtered address of these nodes."""
+        for hub, guests in self._group_by_hub().items():
+            exit_filter = self._get_filter(hub)
+            open_ports = {guest.name: exit_filter.find_open_ports(guest.name.raw) for guest in guests}
+            places = dict.fromkeys((entry.node, entry.address) for entry in exit_filter.entries if entry.node in nodes)
+            for node, address in places:
+                names_by_ports: dict[Ports, list[str]] = {}
+                for name, ports_by_address in open_ports.items():
+                    ports = intersect_ports(ports_by_address[address], asked_ports)
+                    names_by_ports.setdefault(ports, []).append(str(name))
+                for ports, names in names_by_ports.items():
+                    text = "all" if ports == ALL_TRAFFIC else join_ports(ports) or "none"
+                    yield ExitAccess(node, str(address), text, hub, names)
+
+    def describe_port(self, nodes: Collection[str], port: int) -> Iterator[str]:
+        """Yield a sentence for each exit that leaves this port of the nodes open, or may."""
+        for access in self.list_access(nodes, ((port, port),)):
+            if access.ports != "none":
+                guests = abbreviate_list(access.admits, 20)
+                yield f"At {access.address}, the exit of {access.via} lets {guests} through to it."
+        for hub, guests_of_hub in self._group_by_hub().items():
+            if self._list_unfiltered(hub, nodes):
+                guests = abbreviate_list([guest.name for guest in guests_of_hub], 20)
+                yield f"If it has a public address, the exit of {hub} lets {guests} through to it there."
+
+    def _list_unfiltered(self, hub: str, nodes: Collection[str]) -> list[str]:
+        filtered = {entry.node for entry in self._get_filter(hub).entries}
+        return [node for node in nodes if node != hub and node not in filtered]
+
+    def list_notes(self, nodes: Collection[str], inventory: Inventory) -> Iterator[str]:
+        """Yield the notes about each exit node. `nodes` are those in question that have access rules."""
+        for hub, guests in self._group_by_hub().items():
+            names = abbreviate_list([guest.name for guest in guests])
+            yield (
+                f"{hub} is the exit node of {names}. At its own public address, they reach at most ports 80 and 443."
+            )
+
+            unfiltered = self._list_unfiltered(hub, nodes)
+            if unfiltered:
+                yield (
+                    f"It filters no public address of {abbreviate_list([Name(node) for node in unfiltered])}, so a "
+                    f"firewall there that trusts {hub} lets these guests in too. {self._suggest_fix(hub, guests)}"
+                )
+
+            exit_filter = self._get_filter(hub)
+            former = dict.fromkeys(entry.address for entry in exit_filter.entries if entry.node not in inventory.nodes)
+            if former:
+                places = abbreviate_list([exit_filter.describe(address) for address in former])
+                yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
+
+    def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:
+        if not all(guest.is_from_file for guest in guests):
+            return "To change that, adopt the guests as `wesher-owner plan` describes."
+        if self.facts[hub].exit_filter is None:
+            return f"To change that, upgrade {hub}, and run: wesher-owner apply"
+        return "If `wesher-owner apply` finds none, add public-addresses to that node's section."

@@ -1,0 +1,277 @@
+"""Show what a name will reach, before a command admits it to the mesh.
+
+Rules go by names, so an approval can open ports although no setting changes: `weber-laptop` matches `web*`. The mesh
+file, and the settings that a node has saved or runs with, may all differ, and a right counts if any of them gives it.
+
+All this comes before a question, where a node must not choose any words (terminal.py). Of its settings, we therefore
+show only ports, subnets, and those patterns that match the name which the user has typed, or that are in the file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+from privhelper.options import AccessRule
+from wesher.common.access.policy import describe_target
+from wesher.common.config.guests import leave_out_guests
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.protocol import Facts
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.fleet import census
+from wesher.owner.fleet.census import list_tokens
+from wesher.owner.fleet.guests import drop_guest_nets, read_settings_in_force
+from wesher.owner.views.effects import Exposure
+
+_MAX_UNLISTED_NAMES: Final = 20  # in one cell, besides those of the file's nodes; a node can invent any number
+
+
+class Destination(NamedTuple):
+    """A node, or a pattern for the nodes that a token admits. It has no `facts` if we are not logged in there."""
+
+    name: str
+    label: str  # safe to show
+    facts: Facts | None = None
+    advertised: Sequence[Network] = ()
+
+
+class Right(NamedTuple):
+    """What a node grants to the names that match `pattern`. That is None if its settings restrict nothing."""
+
+    pattern: str | None
+    target: str  # ports, or the subnet for which such a name may be the gateway
+    subnets: tuple[Network, ...] = ()  # in which those ports are open too
+    is_gateway: bool = False
+
+
+Rights = dict[Right, Sequence[str]]
+"""Each right, with all the names and patterns in the rule that grants it."""
+
+
+class Row(NamedTuple):
+    """A right as it is shown. `deviation` says how the node differs from the file, and is "" if it doesn't."""
+
+    right: Right
+    groups: tuple[str, ...]
+    deviation: str
+    is_in_file: bool
+
+
+def describe_reach(
+    newcomers: Sequence[str], file: MeshFile, facts: Mapping[str, Facts], *, formerly: str = ""
+) -> list[terminal.Shown]:
+    """Return a table of what the other nodes open to the `newcomers`, and why.
+
+    A newcomer is a name, or the pattern of a token. `facts` must include the signed statements, and `formerly` is a
+    name that is about to leave the mesh.
+    """
+    destinations = [node for node in _list_destinations(newcomers, file, facts) if node.name != formerly]
+    if not any(_has_other_machine(newcomers, node.name) for node in destinations):
+        return []  # a lone newcomer has nothing to reach but itself
+
+    parts: list[terminal.Shown] = []
+    table = _make_table(destinations, newcomers, file)
+    if table.rows:
+        parts.append(table)
+    else:
+        parts.append(f"No node opens a port to {abbreviate_list(newcomers)}.")
+
+    unchecked = [node.label for node in destinations if node.facts is None and node.name not in newcomers]
+    if unchecked:
+        parts.append(f"This goes by the file for {abbreviate_list(unchecked)}, whose own settings were not read.")
+    return [*parts, ""]
+
+
+def _make_table(destinations: Sequence[Destination], newcomers: Sequence[str], file: MeshFile) -> terminal.Table:
+    """Return the newcomers' rights. Destinations that grant the same right for the same reason share a row."""
+    labels_by_line: dict[tuple[str, str], list[str]] = {}
+    for destination in destinations:
+        for line in _list_lines(destination, newcomers, file):
+            labels_by_line.setdefault(line, []).append(destination.label)
+
+    max_names = len(file.inventory.nodes) + _MAX_UNLISTED_NAMES
+    rows = []
+    for (effect, reason), labels in labels_by_line.items():
+        rows.append((abbreviate_list(labels, max_names), effect, reason))
+    return terminal.Table(("NODES", "EFFECT", "REASON"), rows)
+
+
+def _has_other_machine(newcomers: Sequence[str], destination: str) -> bool:
+    """Return whether the `newcomers` include a machine other than the `destination` itself. A token's pattern always
+    does, even if it is the destination too, because it stands for many machines."""
+    return any(newcomer.endswith("*") or newcomer.lower() != destination.lower() for newcomer in newcomers)
+
+
+def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[str, Facts]) -> list[Destination]:
+    """Return everything that a newcomer might reach: the file's nodes, the tokens, the file's sections for some of a
+    token's nodes, and the other members that the nodes report."""
+    inventory = file.inventory
+    nodes = census.list_running(facts).values()
+    # These are the members for which we have no `facts`, only what the nodes report about them.
+    unsurveyed_members = {member.name.raw: member for member in census.list_others(nodes, known=facts)}
+
+    new_tokens = [newcomer for newcomer in newcomers if newcomer.endswith("*")]
+    tokens = list_tokens(nodes, inventory) + new_tokens  # patterns such as "web-*"
+
+    # A section can give some of a token's nodes other settings than the rest, so it is a destination of its own.
+    narrower_sections = [pattern for pattern in file.patterns if matches(tokens, pattern)]
+
+    # `labels` maps each destination's name to the text that is shown for it.
+    labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}
+
+    # A member needs an entry of its own if it advertises subnets, or if no token's pattern stands for it.
+    for name, member in unsurveyed_members.items():
+        if member.subnets or not matches(tokens, name):
+            labels.setdefault(name, str(Name(name)))  # escaped, because the name comes from a node
+
+    destinations = []
+    for name, label in labels.items():
+        advertised: Sequence[Network] = ()
+        if name in unsurveyed_members:
+            advertised = unsurveyed_members[name].subnets
+        destinations.append(Destination(name, label, facts.get(name), advertised))
+    return destinations
+
+
+def _list_lines(destination: Destination, newcomers: Sequence[str], file: MeshFile) -> list[tuple[str, str]]:
+    """Return the effect and the reason of each right that a newcomer has at the destination."""
+    lines = []
+    for row in _list_rows(destination, file):
+        pattern = row.right.pattern or "*"
+        holders = [newcomer for newcomer in newcomers if overlaps([pattern], newcomer)]
+        # A destination that is new itself stays among several holders, so that all of them can share one line.
+        if _has_other_machine(holders, destination.name):
+            lines.append((_describe_effect(row.right, holders), _describe_reason(row, holders)))
+    return list(dict.fromkeys(lines))
+
+
+def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
+    """Yield the rights that the destination grants now, and those that it will after a restart or the next `apply`."""
+    inventory = file.inventory
+    facts = destination.facts
+    file_settings = file.select(destination.name)
+    in_file = _read_rights(file_settings, destination.advertised, inventory)
+
+    if facts is None:  # we can only go by the file
+        in_force = in_file
+        upcoming = in_file
+    else:
+        in_force = _read_rights(read_settings_in_force(facts), advertised=(), inventory=inventory)
+        upcoming = _read_upcoming_rights(facts, file_settings, inventory)
+
+    all_rights = in_force | upcoming
+    for right, names in all_rights.items():
+        if right not in in_force:
+            deviation = "not in force yet"
+        elif right not in in_file:
+            deviation = "in force, but not in the file"
+        else:
+            deviation = ""
+        groups = _find_groups(right.pattern, names, inventory)
+        yield Row(right, groups, deviation, is_in_file=right in in_file)
+
+
+def _read_upcoming_rights(facts: Facts, file_settings: Settings, inventory: Inventory) -> Rights:
+    """Return the rights that a node will grant after a restart, together with those after the next `apply`."""
+    saved_settings = dict(facts.settings)
+
+    # `apply` first resets whatever an earlier version of the file has set, and then adds the file's present settings.
+    resets = dict.fromkeys(facts.from_file, "")
+    applied_settings = Settings(saved_settings) | resets | file_settings
+
+    after_restart = _read_rights(saved_settings, advertised=(), inventory=inventory)
+    after_apply = _read_rights(applied_settings, advertised=(), inventory=inventory)
+    return after_restart | after_apply
+
+
+def _read_rights(settings: Mapping[str, str], advertised: Sequence[Network], inventory: Inventory) -> Rights:
+    """Return what these settings grant to other nodes. Invalid rules grant nothing, since wesher won't start."""
+    try:
+        exposure = Exposure.read(settings)
+    except ValueError:
+        return {}
+    unique_subnets = dict.fromkeys((*exposure.subnets, *advertised))
+    subnets = tuple(drop_guest_nets(unique_subnets, inventory))
+    return _read_port_rights(exposure, subnets) | _read_gateway_rights(settings)
+
+
+def _read_port_rights(exposure: Exposure, subnets: tuple[Network, ...]) -> Rights:
+    """Return the ports that a node opens to other nodes. A rule without a destination covers its `subnets` too."""
+    rights: Rights = {}
+    if not exposure.rules:
+        everything = describe_target(AccessRule("*"))
+        rights[Right(None, everything, subnets)] = ()
+
+    for rule in leave_out_guests(exposure.rules, exposure.guests):
+        covered_subnets = () if rule.destination else subnets
+        for pattern in rule.names:
+            if pattern:
+                rights[Right(pattern, describe_target(rule), covered_subnets)] = rule.names
+    return rights
+
+
+def _read_gateway_rights(settings: Mapping[str, str]) -> Rights:
+    """Return whom a node accepts as a gateway, for each subnet in its accept-routes."""
+    rights: Rights = {}
+    for accepted in Settings(settings).parse_if_valid("accept-routes") or ():
+        subnet = str(accepted.network)
+        if not accepted.gateways:
+            rights[Right(None, subnet, is_gateway=True)] = ()
+        for gateway in accepted.gateways:
+            rights[Right(gateway, subnet, is_gateway=True)] = ()
+    return rights
+
+
+def _find_groups(pattern: str | None, names: Collection[str], inventory: Inventory) -> tuple[str, ...]:
+    """Return the groups that contain `pattern`, and whose members are all among a rule's `names`."""
+    groups = []
+    for group, members in inventory.groups.items():
+        patterns = {member.lower() for member in members}
+        if pattern in patterns and patterns.issubset(names):
+            groups.append(group)
+    return tuple(groups)
+
+
+def _describe_effect(right: Right, holders: Sequence[str]) -> str:
+    """Return words such as `accepts web1 as a gateway to 10.0.0.0/24`, for the newcomers that hold the right."""
+    who = ", ".join(holders)
+    if _is_narrower(right, holders):
+        who = f"some of {who}"
+    if right.is_gateway:
+        return f"accepts {who} as a gateway to {right.target}"
+
+    effect = f"opens {right.target} to {who}"
+    if right.subnets:
+        subnets = ", ".join(map(str, right.subnets))
+        effect += f", also in {subnets}"
+    return effect
+
+
+def _describe_reason(row: Row, holders: Sequence[str]) -> str:
+    """Return why the holders have a right, and how the node differs from the file, if it does."""
+    if row.right.pattern is not None:
+        reason = _describe_match(row, row.right.pattern, holders)
+    elif row.right.is_gateway:
+        reason = "accept-routes names no gateway"
+    else:
+        reason = "no access rules"
+    return f"{reason}; {row.deviation}" if row.deviation else reason
+
+
+def _describe_match(row: Row, pattern: str, holders: Sequence[str]) -> str:
+    """Return words such as `matches web* (@servers) in allow`."""
+    if _is_narrower(row.right, holders) and not row.is_in_file:
+        pattern = "a narrower pattern"  # the node has chosen its text, so that must not be shown
+    if row.groups:
+        pattern += f" ({', '.join(row.groups)})"
+    setting = "accept-routes" if row.right.is_gateway else "allow"
+    return f"matches {pattern} in {setting}"
+
+
+def _is_narrower(right: Right, holders: Sequence[str]) -> bool:
+    """Return whether the right is only for some of the names that the `holders`, such as a token's pattern, cover."""
+    return right.pattern is not None and not all(matches([right.pattern], holder) for holder in holders)

@@ -1,0 +1,352 @@
+"""The nodes and guests of a survey, and the paths between the nodes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
+from functools import cache
+from math import comb
+from typing import Final, NamedTuple, TypeVar
+
+from privhelper.addressing import Address, Network
+from wesher.common.config.expiry import format_expiry
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.inventory import matches
+from wesher.common.rpc.protocol import Guest, Member
+from wesher.common.wording.paths import PATH_REASONS, PathReason
+from wesher.common.wording.text import escape_name, format_duration, shorten
+from wesher.owner.commands.status import Survey
+from wesher.owner.fleet import census
+from wesher.owner.views.guests import describe_absence
+
+MAX_NAME_CHARS: Final = 64
+_SESSION_LIFETIME_S: Final = 180  # WireGuard's Reject-After-Time
+_NUMBERED_ENDING: Final = re.compile(r"(?<=[A-Za-z-])\d.*")  # the 12a of web12a
+
+_T = TypeVar("_T")
+_K = TypeVar("_K", bound=Hashable)
+
+
+class Level(IntEnum):
+    """How well a device is doing. On the page, each has a shape as well as a colour. The worst comes last."""
+
+    OK = auto()
+    OFFLINE = auto()
+    UNKNOWN = auto()
+    NOTE = auto()
+    WARNING = auto()
+    DOWN = auto()
+
+
+class PathKind(IntEnum):
+    """How two nodes reach each other. If the two ends disagree, the kind that comes later here counts."""
+
+    DIRECT = auto()
+    IDLE = auto()
+    RELAYED = auto()
+    BROKEN = auto()
+
+
+class Path(NamedTuple):
+    kind: PathKind
+    text: str
+
+
+@dataclass(eq=False, slots=True)
+class Device:
+    """A node, or a guest if it has a `server`.
+
+    Where the page has no room for every device, it shows a `family` as one. That is the first of its `groups`, or else
+    the stem of its name, such as `web*` for web12.
+    """
+
+    number: int
+    name: str
+    family: str
+    groups: list[str] = field(default_factory=list)
+    level: Level = Level.UNKNOWN
+    state: str = "unknown"
+    address: Address | None = None
+    version: str | None = None
+    is_hidden: bool | None = None
+    is_relay: bool = False
+    is_down: bool = False
+    subnets: dict[Network, bool | None] = field(default_factory=dict)  # whether each is healthy
+    paths: dict[Device, Path] = field(default_factory=dict)  # by peer, as far as they are known
+    guests: list[Device] = field(default_factory=list)
+    server: Device | None = None
+    served: Guest | None = None  # None if only the file has this guest
+    notes: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        return show_name(self.name)
+
+    @property
+    def expiry(self) -> str:
+        """The time at which a guest's access ends, or "" if it doesn't."""
+        if self.served is None or self.served.expires_at is None:
+            return ""
+        return format_expiry(self.served.expires_at)
+
+
+class Label(NamedTuple):
+    """What the page shows for one `device`, or for `size` of the `total` devices in a family."""
+
+    text: str
+    size: int = 1
+    total: int = 1
+    device: Device | None = None
+
+
+def show_name(name: str) -> str:
+    """Return a name that a node may have chosen, escaped and shortened for the page."""
+    return shorten(escape_name(name), MAX_NAME_CHARS)
+
+
+def group_by(items: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]:
+    groups: dict[_K, list[_T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups
+
+
+class Mesh:
+    """The devices of a survey, linked to each other. Each has its index in `devices` as its number."""
+
+    def __init__(self, survey: Survey) -> None:
+        self.survey = survey
+        self.inventory = survey.file.inventory
+        self.running = census.list_running(survey.facts)
+
+        self.devices: list[Device] = []
+        self.nodes = self._add_nodes()
+        self.guests: list[Device] = []
+        for node in self.nodes.values():
+            self.guests += self._add_guests(node)
+
+        self.families = group_by(self.devices, lambda device: device.family)
+        self.up = [node for node in self.nodes.values() if not node.is_down]
+        for name in survey.health:
+            self._read_paths(self.nodes[name])
+
+    def count_unknown_paths(self) -> int:
+        """Return for how many pairs of nodes that are up neither end has reported a path."""
+        pair_count = comb(len(self.up), 2)
+        known_count = sum(len(node.paths) for node in self.up) // 2  # both ends have each path
+        return pair_count - known_count
+
+    def summarise(self, devices: Collection[Device], limit: int) -> list[Label]:
+        """Return at most `limit` labels: one for each device if they all fit, or else one for each family.
+
+        A family is a group in the file, or a stem such as `web*`. The families with the most of these devices come
+        first, and any beyond the limit are dropped.
+        """
+        if len(devices) > limit:
+            groups = list(group_by(devices, lambda device: device.family).values())
+        else:
+            # Each device is a group of its own. If it is listed twice, it still gets only one label.
+            groups = list(group_by(devices, lambda device: device).values())
+        groups.sort(key=len, reverse=True)
+
+        labels = []
+        for group in groups[:limit]:
+            first = group[0]
+            if len(group) == 1:
+                labels.append(Label(str(first), device=first))
+            else:
+                labels.append(Label(first.family, size=len(group), total=len(self.families[first.family])))
+        return labels
+
+    def _add(self, name: str, token: str = "") -> Device:
+        """Add a device, and return it. `token` is the pattern of the token that has admitted it, if any."""
+        groups = [group for group, patterns in self.inventory.groups.items() if matches(patterns, name)]
+        if groups:
+            family = groups[0]
+        elif token:
+            family = f"{show_name(token[:-1])}*"
+        else:
+            family = _NUMBERED_ENDING.sub("*", show_name(name))
+
+        device = Device(number=len(self.devices), name=name, family=family, groups=groups)
+        self.devices.append(device)
+        return device
+
+    def _add_nodes(self) -> dict[str, Device]:
+        """Add the nodes with a login and then those without, and return them by name."""
+        names = [report.name for report in self.survey.reports]
+        names += [finding.member.name.raw for finding in self.survey.members.findings]
+        members = {member.name.raw: member for member in census.list_others(self.running.values(), self.running)}
+        down_names = self.survey.find_down()
+
+        nodes = {}
+        for name in names:
+            nodes[name] = self._add_node(name, members.get(name), is_down=name in down_names)
+        return nodes
+
+    def _add_node(self, name: str, member: Member | None, *, is_down: bool) -> Device:
+        """Add a node, and return it. `member` is what the other nodes say about it, if it hasn't reported itself."""
+        token = member.token.raw if member and member.token else ""
+        node = self._add(name, token)
+
+        if member:
+            node.address = member.address
+            node.version = member.version
+            node.is_hidden = member.is_hidden
+            node.subnets = dict.fromkeys(member.subnets)
+            node.state = "alive, but not checked"
+        if name in self.running:
+            self._copy_own_report(node)
+        if guest_net := self.inventory.guest_nets.get(name):
+            node.subnets.pop(guest_net.net, None)  # the page shows the guests instead of their network
+
+        # Without a login, we depend on what the running nodes say. If none of them knows this node, it counts as down.
+        has_login = self.inventory.nodes.get(name) is not None
+        is_unknown_to_running_nodes = bool(self.running) and member is None
+        node.is_down = is_down or (is_unknown_to_running_nodes and not has_login)
+        if node.is_down:
+            node.level = Level.OFFLINE
+            node.state = "offline"
+        elif name in self.survey.health:
+            node.level = Level.OK
+            node.state = "healthy"
+        return node
+
+    def _copy_own_report(self, node: Device) -> None:
+        """Fill in what a running node says about itself, which counts for more than what the others say."""
+        facts = self.survey.facts[node.name]
+        running = self.running[node.name]
+        node.address = running.address
+        node.version = facts.version
+        node.is_hidden = running.is_hidden
+
+        saved_routes = Settings(dict(facts.settings)).parse_if_valid("routes") or ()
+        if running.routes:
+            node.subnets = {route.subnet: route.is_healthy for route in running.routes}
+        else:
+            node.subnets = {route.network: None for route in saved_routes}
+
+    def _add_guests(self, node: Device) -> Iterator[Device]:
+        """Add and yield the guests that the file has for this node, and any others that it serves."""
+        facts = self.survey.facts.get(node.name)
+        file_guests = self.inventory.list_guests_of(node.name)
+        served_guests = {}
+        if facts:
+            served_guests = {guest.name.raw: guest for guest in facts.guests}
+
+        unique_names = dict.fromkeys((*file_guests, *served_guests))
+        for name in unique_names:
+            guest = self._add(name)
+            guest.server = node
+            if name in served_guests:
+                guest.served = served_guests[name]
+                guest.address = guest.served.address
+                if not guest.served.is_from_file:
+                    # Somebody has added it on the node by hand. The file's groups don't apply, even if its name fits.
+                    guest.groups.clear()
+            else:
+                guest.address = file_guests[name].address
+            self._set_guest_state(guest, node, is_listed=name in file_guests)
+            node.guests.append(guest)
+            yield guest
+
+    def _set_guest_state(self, guest: Device, server: Device, *, is_listed: bool) -> None:
+        """Give a guest its level, state and notes. Only one that `is_listed` in the file can count as cut off."""
+        facts = self.survey.facts.get(server.name)
+        if facts:
+            guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
+            if guest.served and guest.served.last_handshake_s is None:
+                guest.notes.append(f"{server} only remembers handshakes since its interface for guests last started.")
+
+        if is_listed and self._is_cut_off(guest, server):
+            guest.level = Level.DOWN
+            if guest.served and not server.is_down:
+                guest.state = f"cut off, {guest.state}"
+            else:
+                guest.state = "cut off"
+
+    def _is_cut_off(self, guest: Device, server: Device) -> bool:
+        """Return whether a guest can't reach the mesh. One that is connected evidently doesn't need the endpoint."""
+        if server.is_down:
+            return True
+        check = self.survey.endpoints.get(server.name)
+        return check is not None and check.is_failure and guest.level is not Level.OK
+
+    def _read_paths(self, node: Device) -> None:
+        """Store each path that this node reports, on both the node and its peer, and mark the relays that it uses.
+
+        A tunnel that nobody has tested stays unknown, because a broken one can look merely idle.
+        """
+        broken_peers = self.survey.health[node.name].broken
+        if broken_peers is None:  # it has tested none
+            return
+        broken_names = {name.raw for name in broken_peers}
+
+        for member in self.running[node.name].members:
+            peer = self.nodes.get(member.name.raw)
+            if peer is None or peer is node or peer.is_down:
+                continue
+            relay = self.nodes.get(member.relay.raw) if member.relay else None
+            if relay:
+                relay.is_relay = True
+
+            path = _judge_path(member, relay, broken_names)
+            if path is None:
+                continue
+            if peer in node.paths:  # the peer has reported it too; keep the worse report, which sorts higher
+                path = max(path, node.paths[peer])
+            node.paths[peer] = path
+            peer.paths[node] = path
+
+
+_BROKEN: Final = Path(PathKind.BROKEN, "broken")
+
+
+def _judge_path(member: Member, relay: Device | None, broken_names: Collection[str]) -> Path | None:
+    """Return the path to a member, as one node sees it, or None if that is unknown."""
+    if member.name.raw in broken_names or member.state == "failed":
+        return _BROKEN
+    if member.state != "alive" or not member.path:
+        return None
+    if member.path != "relayed":
+        return _describe_path("", member.path_reason)
+    relay_name = str(relay) if relay else "a relay"
+    return _describe_path(relay_name, member.path_reason)
+
+
+@cache  # thousands of pairs share a few of these
+def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
+    """Return the kind and the text of a working path. `relay_name` is "" if it doesn't go through another node."""
+    if not relay_name:
+        if reason == "over_tcp":
+            return Path(PathKind.RELAYED, "over TCP")
+        return Path(PathKind.DIRECT, "direct")
+
+    text = f"via {relay_name}"
+    if reason:
+        # Both ends show the same text, so it can't say which end is meant.
+        explanation = PATH_REASONS[reason][0].removesuffix(" here").removesuffix(" there")
+        if explanation:
+            text += f" ({explanation})"
+    kind = PathKind.IDLE if reason == "idle" else PathKind.RELAYED
+    return Path(kind, text)
+
+
+def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, str]:
+    """Return a guest's level and state, from the report of the node that should serve it.
+
+    `guest` is None if that node doesn't serve it. `link_age_s` is the uptime of its interface for guests, if known.
+    """
+    if guest is None:
+        return Level.OFFLINE, "in the file, but not served"
+    if guest.is_expired:
+        return Level.OFFLINE, "expired"
+
+    if guest.last_handshake_s is None:
+        if link_age_s is None:
+            return Level.OFFLINE, "not connected"
+        return Level.OFFLINE, describe_absence(link_age_s)  # the guest has been away for at least that long
+    if guest.last_handshake_s < _SESSION_LIFETIME_S:
+        return Level.OK, "connected"
+    return Level.OFFLINE, f"last seen {format_duration(guest.last_handshake_s)} ago"
