@@ -15,7 +15,7 @@ import pytest
 from tests.lab import Lab, Node
 from tests.lab.namespaces import inside
 from wesher.admin.diagnosis.host.ingress_rules import read_ingress
-from wesher.common.access.ingress import Ingress
+from wesher.common.firewalls.ingress import Ingress
 
 pytestmark = pytest.mark.root
 

@@ -27,7 +27,6 @@ from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.admin.control import answers, command_answers
 from wesher.admin.guests.link import GuestTunnel
-from wesher.admin.readiness.start import Finding, Level
 from wesher.agent.api.metrics import format_metrics
 from wesher.agent.mesh.peer_selection import make_refusal
 from wesher.cli.main import cli
@@ -35,8 +34,8 @@ from wesher.cli.options import make_click_option
 from wesher.cli.setup import guest
 from wesher.cli.troubleshooting import check, status, why
 from wesher.common.config.options import HELPER_OPTIONS, LOG_OPTIONS
+from wesher.common.findings import CHECK_LEVELS, STEP_STATES, Finding
 from wesher.common.wording.faults import Fault
-from wesher.common.wording.steps import Step, StepState
 from wesher.gateway.guests import Guest
 from wesher.owner.main import cli as owner_cli
 from wesher.version import VERSION
@@ -140,7 +139,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     """Yield each command that has --json, with an output in which every field has a value."""
     yield from ((name, _make_answer(kind)) for name, kind in _PRINTED_ANSWERS.items())
 
-    findings = [Finding(level, _TEXT, _TEXT) for level in Level]
+    findings = [Finding(severity, _TEXT, check=_TEXT) for severity in CHECK_LEVELS]
     yield (
         "check",
         _run(
@@ -149,7 +148,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
         ),
     )
 
-    steps = {state: Step(state, _TEXT, MagicMock(remedy=_TEXT)) for state in StepState}
+    steps = {state: Finding(severity, _TEXT, fault=MagicMock(remedy=_TEXT)) for severity, state in STEP_STATES.items()}
     examined = {
         "cli.troubleshooting.why.try_direct_path": MagicMock(),
         "cli.troubleshooting.why.examine_target": (_TEXT, steps),

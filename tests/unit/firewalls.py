@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import ip_network
 
-from wesher.common.access.ingress import Firewall, Ingress
+from wesher.common.firewalls.ingress import Firewall, Ingress
 from wesher.common.policy.ports import ALL_PORTS, subtract_ports
 
 

@@ -9,74 +9,78 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.gateway.foreign_rules import Packet, is_dropped
-from wesher.gateway.foreign_tables import (
-    BaseChain,
-    read_base_chains,
-)
+from wesher.common.firewalls.foreign_rules import BaseChain, Packet, is_dropped
+from wesher.common.firewalls.managers import Manager, recognize
+from wesher.gateway.foreign_tables import read_base_chains
 from wesher.gateway.rules import NAMES_PORT
 from wesher.gateway.system import VERSIONS
 
 
-class Firewall(NamedTuple):
-    """A firewall manager, recognized by `mark` in the name of one of its chains, and the commands that open it.
+class _Opening(NamedTuple):
+    """The commands that open a firewall, and whether their effect outlasts a reload.
 
     `sender_command` is repeated for each mesh or guest, between `first_commands` and `last_commands`. Most firewalls
     would drop the replies too, which the last commands let through.
     """
 
-    name: str
-    mark: str
-    first_commands: Sequence[str]
     sender_command: str
+    first_commands: Sequence[str] = ()
     last_commands: Sequence[str] = ()
+    is_permanent: bool = False
 
 
 _POLICY: Final = "firewall-cmd --permanent --policy=wesher"
-_RICH_RULE: Final = f"{_POLICY} --add-rich-rule='rule family=ipv{{version}} source address={{source}} accept'"
-_FIREWALLS: Final = (  # the first match wins
-    Firewall("", "policy_wesher", (), _RICH_RULE, ("firewall-cmd --reload",)),  # firewalld has the policy already
-    Firewall(
-        "",  # the name of its table already says firewalld
-        "filter_FORWARD",
-        (
+_RELOAD: Final = "firewall-cmd --reload"
+
+_FORWARD_OPENINGS: Final = {
+    Manager.FIREWALLD: _Opening(
+        _POLICY + " --add-rich-rule='rule family=ipv{version} source address={source} accept'",
+        first_commands=(
             "firewall-cmd --permanent --new-policy=wesher",
             f"{_POLICY} --add-ingress-zone=ANY",
             f"{_POLICY} --add-egress-zone=ANY",
         ),
-        _RICH_RULE,
-        ("firewall-cmd --reload",),
+        last_commands=(_RELOAD,),
+        is_permanent=True,
     ),
-    Firewall(
-        "Docker",
-        "DOCKER-USER",
-        (),
+    Manager.DOCKER: _Opening(
         "{iptables} -I DOCKER-USER -i {interface} -j ACCEPT",
-        ("{iptables} -I DOCKER-USER -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
+        last_commands=("{iptables} -I DOCKER-USER -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
+        is_permanent=True,  # Docker never empties that chain
     ),
-    Firewall("ufw", "ufw", (), "ufw route allow in on {interface}"),
-    Firewall(
-        "",
-        "FORWARD ",
-        (),
+    Manager.UFW: _Opening("ufw route allow in on {interface}", is_permanent=True),
+    Manager.IPTABLES: _Opening(
         "{iptables} -I FORWARD -i {interface} -j ACCEPT",
-        ("{iptables} -I FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
+        last_commands=("{iptables} -I FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
     ),
-    Firewall(
-        "",
-        "",
-        (),
+    Manager.NFT: _Opening(
         "nft insert rule {chain} iifname {interface} accept",
-        ("nft insert rule {chain} ct state established,related accept",),
+        last_commands=("nft insert rule {chain} ct state established,related accept",),
     ),
-)
-_INPUT_FIREWALLS: Final = (  # firewalld needs no row, because it accepts whatever was redirected
-    Firewall("ufw", "ufw", (), f"ufw allow in on {{interface}} to any port {NAMES_PORT}"),
-    Firewall("", "INPUT ", (), "{iptables} -I INPUT -i {interface} -m conntrack --ctstate DNAT -j ACCEPT"),
-    Firewall("", "", (), "nft insert rule {chain} iifname {interface} ct status dnat accept"),
-)
-_HOOKS: Final = {"forward": ("forwarded packets", _FIREWALLS), "input": ("the guests' DNS queries", _INPUT_FIREWALLS)}
+}
+
+_INPUT_OPENINGS: Final = {
+    # firewalld accepts whatever was redirected, unless it has StrictForwardPorts=yes. Then it only accepts the ports
+    # that it redirects too, over any protocol, and no other kind of rule has a say.
+    Manager.FIREWALLD: _Opening(
+        "firewall-cmd --permanent --add-rich-rule='rule family=ipv{version} destination address={destination} "
+        f"forward-port port=53 protocol=udp to-port={NAMES_PORT}'",
+        last_commands=(_RELOAD,),
+        is_permanent=True,
+    ),
+    Manager.UFW: _Opening(f"ufw allow in on {{interface}} to any port {NAMES_PORT}", is_permanent=True),
+    Manager.IPTABLES: _Opening("{iptables} -I INPUT -i {interface} -m conntrack --ctstate DNAT -j ACCEPT"),
+    Manager.NFT: _Opening("nft insert rule {chain} iifname {interface} ct status dnat accept"),
+}
+
+_HOOKS: Final = {
+    "forward": ("forwarded packets", _FORWARD_OPENINGS),
+    "input": ("the guests' DNS queries", _INPUT_OPENINGS),
+}
 """What passes each hook, and how to let it through."""
+
+_NAMES: Final = {Manager.DOCKER: "Docker", Manager.UFW: "ufw"}
+"""The managers whose table isn't named after them."""
 
 
 class Flow(NamedTuple):
@@ -130,39 +134,28 @@ def _drops_flow(base: BaseChain, flow: Flow) -> bool:
     return any(is_dropped(base.chains, base.name, base.policy, packet) for packet in flow.list_packets())
 
 
-def _make_warning(version: int, base: BaseChain, dropped_flows: Sequence[Flow]) -> str:
-    """Return a warning that names the chain's table, and the commands that let the flows through."""
-    traffic, firewalls = _HOOKS[base.hook]
-    firewall = _recognize_firewall(base, firewalls)
-    commands = " && ".join(_list_opening_commands(firewall, version, base, dropped_flows))
+def _make_warning(version: int, base: BaseChain, flows: Sequence[Flow]) -> str:
+    """Return a warning that names the chain's table, and the commands that let the `flows` through."""
+    traffic, openings = _HOOKS[base.hook]
+    manager = recognize(base)
+    opening = openings[manager]
+
+    commands = list(opening.first_commands)
+    if any(name.endswith("policy_wesher") for name in base.chains):  # firewalld would refuse to make it again
+        commands = []
+    iptables = base.program if base.table == "filter" else f"{base.program} -t {base.table}"
+    values = {"version": version, "chain": f"{base.family} {base.table} {base.name}", "iptables": iptables}
+    for flow in flows:
+        commands.append(opening.sender_command.format(**values, **flow._asdict()))
+    commands += [command.format(**values) for command in opening.last_commands]
+    fix = " && ".join(f"sudo {command}" for command in dict.fromkeys(commands))
+    if not opening.is_permanent:
+        fix += "  # until the next reload, unless you add it to your saved rules"
 
     if "legacy" in base.program:
         problem = f"table {base.table} of {base.program} drops {traffic}"
     else:
         problem = f"table {base.family} {base.table} drops {traffic}"
-
-    if firewall.name:
-        return f"{problem}, probably {firewall.name}'s; run: {commands}"
-    return f"{problem}; run: {commands}  # until the next reload, unless you add it to your saved rules"
-
-
-def _recognize_firewall(base: BaseChain, firewalls: Sequence[Firewall]) -> Firewall:
-    """Return the first of the `firewalls` whose mark is in the name of one of the table's chains. The last one has an
-    empty mark, and so always fits."""
-    if not base.program:  # iptables can't edit this table
-        firewalls = [firewall for firewall in firewalls if "{iptables}" not in firewall.sender_command]
-    chain_names = "".join(f"{name} " for name in base.chains)  # a mark with a final space matches the end of a name
-    return next(firewall for firewall in firewalls if firewall.mark in chain_names)
-
-
-def _list_opening_commands(firewall: Firewall, version: int, base: BaseChain, flows: Sequence[Flow]) -> list[str]:
-    """Return the commands that make the firewall let the `flows` through, without duplicates."""
-    iptables = base.program if base.table == "filter" else f"{base.program} -t {base.table}"
-    values = {"version": version, "chain": f"{base.family} {base.table} {base.name}", "iptables": iptables}
-
-    commands = list(firewall.first_commands)
-    for flow in flows:
-        commands.append(firewall.sender_command.format(**values, interface=flow.interface, source=flow.source))
-    for command in firewall.last_commands:
-        commands.append(command.format(**values))
-    return [f"sudo {command}" for command in dict.fromkeys(commands)]
+    if manager in _NAMES:
+        problem += f", probably {_NAMES[manager]}'s"
+    return f"{problem}; run: {fix}"

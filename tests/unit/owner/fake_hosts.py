@@ -26,13 +26,13 @@ from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
-from wesher.common.access.ingress import Ingress
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.common.config.changes import add_resets, check_settings, parse_changes
 from wesher.common.config.expiry import has_expired
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
+from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host import clock
 from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.policy.exit_filter import ExitFilter

@@ -13,10 +13,10 @@ import pytest
 from tests.lab.faults import expect_cause
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
+from wesher.common.findings import StepState
 from wesher.common.rpc.diagnosis import ExamineRoute, ExamineService, ExamineTunnel, ReportedStep, Steps
 from wesher.common.rpc.protocol import Facts, Member
 from wesher.common.wording.faults import Fault
-from wesher.common.wording.steps import StepState
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 
@@ -40,7 +40,7 @@ class Verdict(NamedTuple):
 OPEN = Verdict(0)
 
 
-def report(name: str, state: StepState = StepState.GOOD, fix: str = "") -> ReportedStep:
+def report(name: str, state: StepState = "ok", fix: str = "") -> ReportedStep:
     return ReportedStep(name=name, state=state, text=f"{name} is {state}", fix=fix)
 
 
@@ -194,15 +194,15 @@ def test_an_answer_without_steps_proves_nothing(team: Team) -> None:
 
 def test_the_destination_explains_a_connection_that_a_node_could_not_make(team: Team) -> None:
     assert team.why("web1 db1:5432") == OPEN
-    override(team.web1, ExamineTunnel, report("tunnel"), report("connection", StepState.BROKEN, "guess"))
+    override(team.web1, ExamineTunnel, report("tunnel"), report("connection", "broken", "guess"))
     assert (team.why("web1 db1:5432").node, team.fix) == ("web1", "guess")
-    override(team.db1, ExamineService, report("service", StepState.BROKEN, "start it"))
+    override(team.db1, ExamineService, report("service", "broken", "start it"))
     assert (team.why("web1 db1:5432").node, team.fix) == ("db1", "start it")
     assert team.why("web1 db1:22") == (4, "db1", expect_cause(Fault.FILE_LACKS_RULE))
 
 
 def test_a_fix_that_a_node_has_chosen_is_shown_as_its_word_and_without_control_characters(team: Team) -> None:
-    override(team.db1, ExamineService, report("service", StepState.BROKEN, "\x1b[2J\nrun this"))
+    override(team.db1, ExamineService, report("service", "broken", "\x1b[2J\nrun this"))
     last_line = team.desk.run("why anna-mac db1:22").out.splitlines()[-1]
     assert ("db1" in last_line, "run this" in last_line, "\x1b" in last_line) == (True, True, False)
 

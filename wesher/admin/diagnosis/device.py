@@ -18,12 +18,12 @@ from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
 from wesher.admin.diagnosis.host.firewall import find_guest_port_fault
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.options import GUESTS_FILE
+from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.files import read_text
 from wesher.common.host.reader import delegate
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.faults import Fault
-from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.common.wording.text import Name, format_duration
 from wesher.gateway.guests import read_guests, read_port
 
@@ -90,7 +90,7 @@ def _read_link_port() -> int:
     return read_port(read_text(GUESTS_FILE))
 
 
-def examine_device(status: NodeStatus, name: Name, destination: Address | None = None) -> Step:
+def examine_device(status: NodeStatus, name: Name, destination: Address | None = None) -> Finding:
     """Return the step for one of this node's guests, which can take a minute. `destination` is what it wants to reach.
     Raises CommandError if the guests' interface cannot be read."""
     first = _read_samples().get(name.raw)
@@ -111,7 +111,7 @@ def examine_device(status: NodeStatus, name: Name, destination: Address | None =
     text = f"a packet has just arrived from {source}"
     if destination is not None and is_next_to(status, source, destination):
         text += f", so it is probably in the network of {destination}, and needs no tunnel for that"
-    return good(text)
+    return ok(text)
 
 
 def _parse_endpoint_address(endpoint: str) -> Address:
@@ -155,7 +155,7 @@ def is_next_to(status: NodeStatus, source: Address, destination: Address) -> boo
     return False
 
 
-def _explain_silence(name: Name, fault: Fault, **values: object) -> Step:
+def _explain_silence(name: Name, fault: Fault, **values: object) -> Finding:
     """Return the broken step for a silent guest. It blames this host's firewall if that closes the guests' port.
     Otherwise the cause can't be seen from here, and the step has `fault`."""
     if closed := find_guest_port_fault(_read_link_port()):

@@ -37,6 +37,7 @@ from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
 from wesher.common.config.options import Contact, describe_value, parse_join
+from wesher.common.findings import Finding, Severity, broken, ok
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.files import identify_file
 from wesher.common.host.release import is_in_container
@@ -44,7 +45,6 @@ from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import Step, StepState, broken, good
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.gateway.exits import read_exits
 from wesher.launcher.wireguard.link import find_route_interface, find_rules_in_front
@@ -140,7 +140,7 @@ class TunnelExaminer:
 
         peers_by_line = {}
         for finding in findings:
-            steps: Mapping[str, Step] = {}
+            steps: Mapping[str, Finding] = {}
             if finding.examined in steps_by_name:
                 steps = steps_by_name[finding.examined]
 
@@ -235,7 +235,7 @@ class TunnelExaminer:
     def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
 
-    def _examine_tunnel_or_skip(self, name: Name) -> Mapping[str, Step]:
+    def _examine_tunnel_or_skip(self, name: Name) -> Mapping[str, Finding]:
         try:
             return self.examine_tunnel(self.own_name, name)
         except UserError:  # for example, ping is not installed
@@ -244,7 +244,7 @@ class TunnelExaminer:
     def find_peer(self, name: Name) -> ListedPeer | None:
         return next((peer for peer in self._status.peers if peer.name == name), None)
 
-    def examine_tunnel(self, near: Name, far: Name, *, follows_relay: bool = True) -> dict[str, Step]:
+    def examine_tunnel(self, near: Name, far: Name, *, follows_relay: bool = True) -> dict[str, Finding]:
         """Query both ends, send test packets if `near` is this node, and return the steps of `wesher why`. This may
         take seconds. Raises CommandError if `near` is unknown or a test cannot run."""
         if fault := find_admission_fault(self._status):
@@ -342,13 +342,13 @@ class TunnelExaminer:
         except UserError:
             return ()
 
-    def examine_port_contact(self, contact: Contact) -> Step:
+    def examine_port_contact(self, contact: Contact) -> Finding:
         """Return the step that says whether wesher answers at the port of a contact from `list_port_contacts`."""
         name = Name(contact.host)
         probed = self._probe_contact(contact)
         cluster_port = self._read_ports().gossip
         if any(result.is_node for result in probed.endpoint_results):
-            return good(f"wesher responds on TCP port {contact.port} of {name}")
+            return ok(f"wesher responds on TCP port {contact.port} of {name}")
 
         fault = find_port_fault(name, probed, contact.port, cluster_port)
         return broken(fault or Fault.BOTH_PORTS_SILENT(name=name, other_port=contact.port, port=cluster_port))
@@ -656,7 +656,7 @@ def _list_nodes_to_examine(faults: Sequence[StatusFault]) -> list[Name]:
     return list(distinct_names)[:MAX_EXAMINED_PEERS]
 
 
-def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
+def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Finding], *, has_broken_tunnels: bool) -> bool:
     """Return whether `fault` is only the agent's inference, and the tests have explained or disproved it.
 
     The agent infers three faults from past suspicions and missed pings, so they say little about their cause and
@@ -667,7 +667,7 @@ def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_brok
     if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
         return has_broken_tunnels or find_cause(steps) is None
     if fault is Fault.NOT_REACHED:
-        return "return path" in steps and steps["return path"].state is StepState.GOOD
+        return "return path" in steps and steps["return path"].severity is Severity.OK
     return False
 
 

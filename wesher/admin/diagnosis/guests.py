@@ -19,22 +19,22 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.device import examine_device
 from wesher.admin.diagnosis.examiner import TunnelExaminer
 from wesher.admin.diagnosis.targets import examine_subnet_route
-from wesher.common.access.ingress import Ingress
 from wesher.common.access.policy import describe_target, parse_rules
 from wesher.common.access.rules import Rules
 from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.options import is_open_to
+from wesher.common.findings import Finding, broken, ok, unknown
+from wesher.common.firewalls.ingress import Ingress
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.common.wording.text import Name
 
 
 def examine_guest(
     daemon: Daemon, status: NodeStatus, guest: GuestAddress, port: int, ingress: Ingress
-) -> dict[str, Step]:
+) -> dict[str, Finding]:
     """Return the steps from a guest to this node. `port` is one of this node's, or 0. Raises CommandError if a test
     cannot run."""
-    steps = {"guest": good(f"{guest.name} is a guest with the address {guest.address}")}
+    steps = {"guest": ok(f"{guest.name} is a guest with the address {guest.address}")}
     members = daemon.get(MemberList).members
     steps |= examine_subnet_route(TunnelExaminer(daemon, status), status, members, guest.address)
 
@@ -64,7 +64,7 @@ def _find_firewall_fault(ingress: Ingress, rules: Rules, guest: GuestAddress, po
     return last_fault
 
 
-def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Step | None:
+def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Finding | None:
     """Return the step "device" if this node serves the guest, or else a step that names the node to ask. Return None if
     no such node is known."""
     if any(guest.address in route.subnet for route in status.routes):
@@ -77,10 +77,10 @@ def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Step | Non
     return unknown(f"only {gateway} sees whether it is connected; run this there: sudo wesher why {guest.name}")
 
 
-def _examine_rules(rules: Rules, node: Name, guest: GuestAddress, port: int) -> Step:
+def _examine_rules(rules: Rules, node: Name, guest: GuestAddress, port: int) -> Finding:
     """Return the step that lists what this node's `rules` open to the guest. It is broken if they close `port`."""
     if not rules:
-        return good(f"{node} has no access rules, so every port is open to it")
+        return ok(f"{node} has no access rules, so every port is open to it")
 
     guest_rules = [rule for rule in rules if list_admitted([rule], [guest])]
     if port and not any(is_open_to(rule, None, port) for rule in guest_rules):
@@ -90,4 +90,4 @@ def _examine_rules(rules: Rules, node: Name, guest: GuestAddress, port: int) -> 
 
     targets = dict.fromkeys(describe_target(rule) for rule in guest_rules)
     opened = "; ".join(targets) or "nothing, but other nodes have their own rules"
-    return good(f"open to it on {node}: {opened}")
+    return ok(f"open to it on {node}: {opened}")

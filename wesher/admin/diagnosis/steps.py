@@ -16,8 +16,8 @@ from wesher.admin.diagnosis.contacts import find_contact_fault
 from wesher.admin.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.admin.diagnosis.probes import EndpointResult, compute_overlay_mtu
 from wesher.admin.diagnosis.proof import Proof
+from wesher.common.findings import COLOURS, STEP_LABELS, Finding, Severity, broken, ok, unknown
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import STEP_COLOURS, STEP_LABELS, Step, StepState, broken, good, unknown
 from wesher.common.wording.text import Line, Name, format_columns, format_duration
 
 _SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
@@ -120,7 +120,7 @@ def is_ignoring(end: End) -> bool:
 # --- the steps
 
 
-def _check_member(facts: TunnelFacts) -> Step:
+def _check_member(facts: TunnelFacts) -> Finding:
     """Check that the far end is a member of the mesh."""
     near = facts.near
     far = facts.far
@@ -141,10 +141,10 @@ def _check_member(facts: TunnelFacts) -> Step:
     text = f"{far.name} is a member: {far_state}"
     if age:
         text += f" for {age}"
-    return good(text)
+    return ok(text)
 
 
-def _check_gossip(facts: TunnelFacts) -> Step:
+def _check_gossip(facts: TunnelFacts) -> Finding:
     """Check that the near end reaches the gossip port of the far end."""
     far = facts.far
     local = facts.local
@@ -163,20 +163,20 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     ports = facts.gossip_port, facts.wireguard_port
     fault = find_contact_fault(far.name, probe, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # a closed WireGuard port is left to `_check_tunnel`
-        return good(f"{far.addr} responds over TCP and UDP")
+        return ok(f"{far.addr} responds over TCP and UDP")
     is_reached_by_another_node = bool(facts.witness)
     if fault.fault is Fault.UDP_CLOSED and is_reached_by_another_node:
         return broken(_blame_own_network(facts))
     return broken(fault)
 
 
-def _explain_tunnel_over_tcp(facts: TunnelFacts) -> Step:
+def _explain_tunnel_over_tcp(facts: TunnelFacts) -> Finding:
     """Return the gossip step for a tunnel that runs over TCP. It isn't broken just because this network blocks UDP."""
     fault = facts.udp_fault
     if fault is None and facts.relay is not None:
-        return good("gossip goes through the tunnel")
+        return ok("gossip goes through the tunnel")
     if fault is None:
-        return good(f"{facts.far.name} accepts UDP, but from this network it failed at the last attempt")
+        return ok(f"{facts.far.name} accepts UDP, but from this network it failed at the last attempt")
     if fault.fault is Fault.OVER_TCP:  # either end may be to blame
         return unknown(str(fault))
     return broken(fault)
@@ -201,13 +201,13 @@ def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
     return reporting.tunnel.source_ip
 
 
-def _make_undetected_nat_step(node: End, source: Address | None) -> Step:
+def _make_undetected_nat_step(node: End, source: Address | None) -> Finding:
     """Return the step for a node that advertises one address, while its packets come from `source`."""
     advertised_ip = None if node.addr is None else node.addr.ip
     return broken(Fault.HIDDEN(name=node.name, ip=advertised_ip, source=source or "another address"))
 
 
-def _check_return_path(facts: TunnelFacts) -> Step:
+def _check_return_path(facts: TunnelFacts) -> Finding:
     """Check that the far end reaches the gossip port of the near end."""
     near = facts.near
     far = facts.far
@@ -228,7 +228,7 @@ def _check_return_path(facts: TunnelFacts) -> Step:
     return _check_reported_ports(far, near, facts)
 
 
-def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
+def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Finding:
     """Return the step for the gossip port of `target`, as `asking` reports it."""
     report = asking.tunnel
     if report is None or report.is_tcp_open is None:
@@ -245,11 +245,11 @@ def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
     if closed_protocols:
         return _explain_closed_ports(asking, target, facts, closed_protocols)
     if is_over_tcp or facts.is_hidden(target):
-        return good(f"{asking.name} reaches {target.name} through the tunnel")
-    return good(f"{asking.name} reaches {target.name} over TCP and UDP")
+        return ok(f"{asking.name} reaches {target.name} through the tunnel")
+    return ok(f"{asking.name} reaches {target.name} over TCP and UDP")
 
 
-def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocols: list[str]) -> Step:
+def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocols: list[str]) -> Finding:
     """Return the step for the gossip port of `target`, given that `asking` can't reach it over these `protocols`."""
     if facts.is_hidden(target):
         hidden_step = _explain_hidden_target(asking, target, facts)
@@ -269,7 +269,7 @@ def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocol
     return broken(fault)
 
 
-def _explain_hidden_target(asking: End, target: End, facts: TunnelFacts) -> Step | None:
+def _explain_hidden_target(asking: End, target: End, facts: TunnelFacts) -> Finding | None:
     """Return the step for a `target` behind NAT whose gossip port `asking` can't reach, or None if the only explanation
     left is that the port is closed."""
     local_tests = facts.local
@@ -288,7 +288,7 @@ def _explain_hidden_target(asking: End, target: End, facts: TunnelFacts) -> Step
     return None
 
 
-def _check_acceptance(facts: TunnelFacts) -> Step:
+def _check_acceptance(facts: TunnelFacts) -> Finding:
     """Check that both nodes accept the tunnel."""
     for here, there in ((facts.near, facts.far), (facts.far, facts.near)):
         if here.tunnel is not None and here.tunnel.refusal:
@@ -297,14 +297,14 @@ def _check_acceptance(facts: TunnelFacts) -> Step:
     if facts.near.tunnel is None or facts.far.tunnel is None:
         silent = facts.near if facts.near.tunnel is None else facts.far
         return unknown(f"{silent.name} has not reported whether it accepts the tunnel")
-    return good(f"both nodes accept the tunnel, with {facts.near_addr} and {facts.far_addr}")
+    return ok(f"both nodes accept the tunnel, with {facts.near_addr} and {facts.far_addr}")
 
 
-def _make_refusal_step(here: End, there: End, reason: Diagnosis) -> Step:
+def _make_refusal_step(here: End, there: End, reason: Diagnosis) -> Finding:
     return broken(reason, f"{here.name} has no tunnel to {there.name}: ")
 
 
-def _check_route(facts: TunnelFacts) -> Step:
+def _check_route(facts: TunnelFacts) -> Finding:
     """Check that the kernel sends packets for the far end's overlay address into the tunnel."""
     if facts.local is None or facts.far_addr is None:
         return unknown(f"only {facts.near.name} itself can see its routes")
@@ -313,12 +313,12 @@ def _check_route(facts: TunnelFacts) -> Step:
 
     source = facts.local.route_source
     if source == facts.near_addr:
-        return good(f"{facts.far_addr} is routed through {facts.interface}")
+        return ok(f"{facts.far_addr} is routed through {facts.interface}")
     path = f"packets leave from {source}" if source else "there is no route"
     return broken(Fault.OTHER_ROUTE(address=facts.far_addr, interface=facts.interface, path=path))
 
 
-def _check_tunnel(facts: TunnelFacts) -> Step:
+def _check_tunnel(facts: TunnelFacts) -> Finding:
     """Check that WireGuard carries packets in both directions."""
     near = facts.near
     far = facts.far
@@ -330,11 +330,11 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
         return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
 
     if local.proof.answer_ms is not None:
-        return good(f"{far.name} responded through the tunnel in {local.proof.answer_ms:.1f} ms")
+        return ok(f"{far.name} responded through the tunnel in {local.proof.answer_ms:.1f} ms")
     return _explain_silent_tunnel(facts, local)
 
 
-def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
+def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Finding:
     """Return the step for a tunnel through which no test packet was answered, with the first cause that applies.
 
     The tunnel itself may still be fine: WireGuard's byte counters tell whether packets get through.
@@ -368,7 +368,7 @@ def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
     return broken(fault(names=far.name, port=facts.wireguard_port, open_ports=facts.port_advice))
 
 
-def _blame_far_firewall(facts: TunnelFacts, local: LocalTests) -> Step:
+def _blame_far_firewall(facts: TunnelFacts, local: LocalTests) -> Finding:
     """Return the step for a working tunnel whose far end seems to drop the packets that come out of it."""
     if local.ping_ban:  # we couldn't ping, so for all we know, only the gossip port is closed
         return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
@@ -383,7 +383,7 @@ def _lacks_recent_handshake(end: End) -> bool:
     return age_s is None or age_s > SESSION_LIFETIME_S
 
 
-def _blame_relay_or_nat(facts: TunnelFacts, proof: Proof) -> Step | None:
+def _blame_relay_or_nat(facts: TunnelFacts, proof: Proof) -> Finding | None:
     """Return a broken step with the relay's fault, or with the reason why an end behind NAT has not opened the tunnel.
     Return None if neither applies."""
     if facts.relay_fault is not None:
@@ -408,7 +408,7 @@ def _blame_relay_or_nat(facts: TunnelFacts, proof: Proof) -> Step | None:
     return None
 
 
-def _check_packet_size(facts: TunnelFacts) -> Step:
+def _check_packet_size(facts: TunnelFacts) -> Finding:
     """Check that the path carries the tunnel's largest packets."""
     local = facts.local
     if local is None:
@@ -426,7 +426,7 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
 
     is_full_size_ping_answered = local.full_size_ms is not None
     if is_full_size_ping_answered:
-        return good("full-size packets get through too")
+        return ok("full-size packets get through too")
     return broken(Fault.LARGE_PACKETS_LOST(mtu=_suggest_mtu(facts.far, local)))
 
 
@@ -446,7 +446,7 @@ def _suggest_mtu(far: End, local: LocalTests) -> int:
     return safe_mtu if safe_mtu < local.mtu else _LOWEST_MTU
 
 
-def _check_name(facts: TunnelFacts) -> Step:
+def _check_name(facts: TunnelFacts) -> Finding:
     """Check that the far end's name resolves to its overlay address."""
     local = facts.local
     if facts.hosts_refusal:
@@ -457,12 +457,12 @@ def _check_name(facts: TunnelFacts) -> Step:
         return unknown("not tested because this container doesn't have the helper's hosts file mounted at /etc/hosts")
 
     if local.named_addr == str(facts.far_addr):
-        return good(f"{local.hosts_name} resolves to {facts.far_addr}")
+        return ok(f"{local.hosts_name} resolves to {facts.far_addr}")
     resolved = local.named_addr or "nothing"
     return unknown(f"{local.hosts_name} resolves to {resolved} here, not to its overlay address")
 
 
-RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
+RULES: Final[Mapping[str, Callable[[TunnelFacts], Finding]]] = {
     "member": _check_member,
     "gossip": _check_gossip,
     "return path": _check_return_path,
@@ -475,23 +475,23 @@ RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
 """The steps in the order in which to fix them. The names also appear in the JSON output."""
 
 
-def examine(facts: TunnelFacts) -> dict[str, Step]:
+def examine(facts: TunnelFacts) -> dict[str, Finding]:
     """Apply the rules in order. If the far end is not a member, the later steps would be meaningless, so stop there."""
-    steps: dict[str, Step] = {}
+    steps: dict[str, Finding] = {}
     for name, rule in RULES.items():
         steps[name] = rule(facts)
         if name == "member" and facts.far_state in (None, "left"):
             break
-        if name == "tunnel" and facts.path and steps[name].state is StepState.GOOD:
-            steps["path"] = good(facts.path)  # a relayed path is slower, but not broken
+        if name == "tunnel" and facts.path and steps[name].severity is Severity.OK:
+            steps["path"] = ok(facts.path)  # a relayed path is slower, but not broken
     return steps
 
 
-def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
+def find_cause(steps: Mapping[str, Finding]) -> Diagnosis | None:
     """Return the fault of the first broken step, or None. If the user has asked about a port, and the tunnel works,
     a closed gossip port isn't what keeps them from it."""
-    states = {name: step.state for name, step in steps.items()}
-    is_port_at_fault = states.get("tunnel") is StepState.GOOD and states.get("connection") is StepState.BROKEN
+    severities = {name: step.severity for name, step in steps.items()}
+    is_port_at_fault = severities.get("tunnel") is Severity.OK and severities.get("connection") is Severity.PROBLEM
 
     for name, step in steps.items():
         if is_port_at_fault and name in ("gossip", "return path"):
@@ -501,9 +501,9 @@ def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
     return None
 
 
-def format_steps(steps: Mapping[str, Step], max_width: int | None = None) -> Iterator[Line]:
+def format_steps(steps: Mapping[str, Finding], max_width: int | None = None) -> Iterator[Line]:
     """Yield the table that `wesher why` prints."""
     width = max(map(len, STEP_LABELS.values()))
-    rows = [(STEP_LABELS[step.state].ljust(width), name, step.text) for name, step in steps.items()]
-    colours = (STEP_COLOURS.get(step.state) for step in steps.values())
+    rows = [(STEP_LABELS[step.severity].ljust(width), name, step.text) for name, step in steps.items()]
+    colours = (COLOURS.get(step.severity) for step in steps.values())
     return format_columns(rows, colours, max_width)

@@ -33,10 +33,10 @@ from wesher.admin.diagnosis.examiner import TunnelExaminer, resolve
 from wesher.admin.diagnosis.host.listeners import list_listeners
 from wesher.admin.diagnosis.steps import find_cause
 from wesher.common.config.options import DISCARD_PORT, Contact, parse_join
+from wesher.common.findings import Finding, Severity, broken, ok, unknown
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import Step, StepState, broken, good, unknown
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.sandbox.egress import is_confined
 from wesher.launcher.wireguard.overlaps import find_users_route, is_direct_allowed
@@ -53,7 +53,7 @@ _HOPELESS: Final = ("blocked", "disabled", "over_tcp")
 """The reasons for a relayed path that another attempt at NAT traversal would not change."""
 
 
-def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
+def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Finding]]:
     """Test the path from this node to `target`, and return the target's name and the steps.
 
     The target may be a node, a host in a subnet or any other host, with or without a port. Raises CommandError if the
@@ -87,7 +87,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     return name, _examine_member(examiner, member, Contact(host, port), daemon.interface)
 
 
-def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]:
+def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Finding]:
     """Return the steps to a host that is neither a member nor in a known subnet."""
     steps = examine_pair(examiner, examiner.own_name, name)
     cause = find_cause(steps)
@@ -96,7 +96,9 @@ def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]
     return steps
 
 
-def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
+def _examine_member(
+    examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str
+) -> dict[str, Finding]:
     """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
     if _is_vanished_token_node(examiner, member):
         return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}
@@ -123,7 +125,7 @@ def _is_vanished_token_node(examiner: TunnelExaminer, member: ListedMember) -> b
     return examiner.find_peer(member.name) is None
 
 
-def _examine_service(examiner: TunnelExaminer, member: Name, service: Endpoint, interface: str) -> Step:
+def _examine_service(examiner: TunnelExaminer, member: Name, service: Endpoint, interface: str) -> Finding:
     """Return the step for a TCP port of a node. If the port is silent, ask whether the node's access rules close it."""
     step = _examine_tcp_port(member, service, interface)
     is_silent = step.fault is not None and step.fault.fault is Fault.SERVICE_SILENT
@@ -134,7 +136,7 @@ def _examine_service(examiner: TunnelExaminer, member: Name, service: Endpoint, 
     return step
 
 
-def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
+def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Finding]:
     """Return the steps of the tunnel between two nodes that the user has named. Raises CommandError if they are the
     same node, if one is unknown, or if a test cannot run."""
     if near == far:
@@ -168,7 +170,7 @@ def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMem
 
 def examine_subnet_host(
     examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], target: Endpoint
-) -> dict[str, Step]:
+) -> dict[str, Finding]:
     """Return the steps to `target`, whose port may be 0. There are none if it isn't in a known subnet."""
     for route in status.routes:
         if target.ip in route.subnet:
@@ -187,7 +189,7 @@ def examine_subnet_host(
 
 def examine_subnet_route(
     examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], address: Address
-) -> dict[str, Step]:
+) -> dict[str, Finding]:
     """Return the steps to `address` without sending it anything. There are none unless this node routes its subnet."""
     for route in status.routes:
         if address in route.subnet:
@@ -203,14 +205,14 @@ def examine_subnet_route(
     return {}
 
 
-def examine_own_service(name: Name, service: Endpoint) -> Step:
+def examine_own_service(name: Name, service: Endpoint) -> Finding:
     """Return the step that says whether a program on this node, `name`, accepts connections at the overlay endpoint
     `service`, and if not, where it listens instead."""
     if is_confined(os.geteuid()):
         return unknown(_CONFINED)
     # Connect before looking for a listening socket, because a container's published port may have none on the host.
     if _accepts_connections(service):
-        return good(f"{service} accepts connections")
+        return ok(f"{service} accepts connections")
 
     addresses = list_listeners("tcp", service.port)
     wildcard = _WILDCARDS[service.ip.version]
@@ -227,7 +229,7 @@ def examine_own_service(name: Name, service: Endpoint) -> Step:
     return broken(Fault.SERVICE_ABSENT(name=name, port=service.port))
 
 
-def _explain_listening_elsewhere(name: Name, service: Endpoint, addresses: Sequence[Address]) -> Step:
+def _explain_listening_elsewhere(name: Name, service: Endpoint, addresses: Sequence[Address]) -> Finding:
     """Return the step for a program on this node, `name`, that listens at `addresses` instead of at `service`."""
     places = abbreviate_list(addresses)
     if all(address.is_loopback for address in addresses):
@@ -243,7 +245,7 @@ def _accepts_connections(service: Endpoint) -> bool:
     return True
 
 
-def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
+def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Finding:
     """Connect to a TCP port at a node's overlay address, and return the result as a step."""
     if is_confined(os.geteuid()):
         return unknown(_CONFINED)
@@ -256,12 +258,12 @@ def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
     except OSError as error:
         reason = os.strerror(error.errno or errno.ETIMEDOUT)
         return broken(Fault.SERVICE_SILENT(**values, error=reason))
-    return good(f"{service} accepts connections")
+    return ok(f"{service} accepts connections")
 
 
-def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Step]:
+def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Finding]:
     """Return the steps for a subnet that this node advertises itself."""
-    steps = {"subnet": good(f"this node is a gateway for {route.subnet}")}
+    steps = {"subnet": ok(f"this node is a gateway for {route.subnet}")}
     for problem in status.problems:
         if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.subnet):
             steps["gateway"] = broken(problem)
@@ -269,16 +271,16 @@ def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Step]
     if route.failing_for_s is not None:
         steps["health check"] = broken(Fault.NETWORK_SILENT(address=route.subnet, asked_address=route.health_check))
     elif route.health_check is not None:
-        steps["health check"] = good(f"{route.health_check} passes the health check")
+        steps["health check"] = ok(f"{route.health_check} passes the health check")
     return steps
 
 
-def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
+def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Finding]:
     """Return the steps to a host in a subnet for which this node is a gateway."""
     return examine_own_route(status, route) | {"connection": _examine_neighbour(target)}
 
 
-def _examine_neighbour(target: Endpoint) -> Step:
+def _examine_neighbour(target: Endpoint) -> Finding:
     """Return the step "connection" for a host that this one reaches without a tunnel."""
     answer = _probe_host(target)
     if answer is not None:
@@ -287,7 +289,7 @@ def _examine_neighbour(target: Endpoint) -> Step:
     return _judge_silence(target, silence)
 
 
-def _examine_direct_route(status: NodeStatus, accepted: ListedSubnet, address: Address) -> dict[str, Step]:
+def _examine_direct_route(status: NodeStatus, accepted: ListedSubnet, address: Address) -> dict[str, Finding]:
     """Return the steps to `address` if this host may reach it without a tunnel and does so, and otherwise none."""
     if not is_direct_allowed(str(status.node.interface), address):
         return {}
@@ -295,8 +297,8 @@ def _examine_direct_route(status: NodeStatus, accepted: ListedSubnet, address: A
     if exit_name in ("", str(status.node.interface)):
         return {}
     return {
-        "subnet": good(f"this node accepts {accepted.subnet}, but is on the same network as {address}"),
-        "route": good(f"this host reaches {address} through {exit_name}, without a tunnel"),
+        "subnet": ok(f"this node accepts {accepted.subnet}, but is on the same network as {address}"),
+        "route": ok(f"this host reaches {address} through {exit_name}, without a tunnel"),
     }
 
 
@@ -306,7 +308,7 @@ def _examine_accepted_subnet(
     members: Iterable[ListedMember],
     accepted: ListedSubnet,
     target: Endpoint,
-) -> dict[str, Step]:
+) -> dict[str, Finding]:
     """Return the steps to a host in a subnet that this node accepts from a gateway."""
     steps = examine_gateway(examiner, status, members, accepted)
     gateway = accepted.gateway
@@ -329,9 +331,9 @@ def _examine_accepted_subnet(
 
 def examine_gateway(
     examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], accepted: ListedSubnet
-) -> dict[str, Step]:
+) -> dict[str, Finding]:
     """Return the steps that all hosts in an accepted subnet have in common."""
-    steps = {"subnet": good(f"this node accepts {accepted.subnet}")}
+    steps = {"subnet": ok(f"this node accepts {accepted.subnet}")}
     gateway = accepted.gateway
     if gateway is None:
         steps["gateway"] = _explain_missing_gateway(status, members, accepted)
@@ -341,9 +343,9 @@ def examine_gateway(
     spares = [spare.name for spare in accepted.others if not spare.unhealthy and spare.name not in failed_names]
     standby = abbreviate_list(spares)
     if standby:
-        steps["gateway"] = good(f"routed through {gateway}, with {standby} on standby")
+        steps["gateway"] = ok(f"routed through {gateway}, with {standby} on standby")
     else:
-        steps["gateway"] = good(f"routed through {gateway}")
+        steps["gateway"] = ok(f"routed through {gateway}")
 
     steps["tunnel"] = summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
 
@@ -352,11 +354,11 @@ def examine_gateway(
     elif accepted.unhealthy:
         steps["health check"] = broken(Fault.NETWORK_SILENT_THERE(address=accepted.subnet, name=gateway))
     else:
-        steps["health check"] = good(f"{gateway} reports the subnet as healthy")
+        steps["health check"] = ok(f"{gateway} reports the subnet as healthy")
     return steps
 
 
-def _explain_missing_gateway(status: NodeStatus, members: Iterable[ListedMember], accepted: ListedSubnet) -> Step:
+def _explain_missing_gateway(status: NodeStatus, members: Iterable[ListedMember], accepted: ListedSubnet) -> Finding:
     """Return the step "gateway" for an accepted subnet that has none."""
     for problem in status.problems:
         if problem.values.get("address") == str(accepted.subnet):
@@ -368,21 +370,21 @@ def _explain_missing_gateway(status: NodeStatus, members: Iterable[ListedMember]
     return broken(accepted.explain_absence())  # which a newly started agent doesn't report yet
 
 
-def examine_route(status: NodeStatus, address: Address) -> Step:
+def examine_route(status: NodeStatus, address: Address) -> Finding:
     """Return the step that says whether the kernel routes `address` into the tunnels."""
     exit_name = find_users_route(address)
     if exit_name == str(status.node.interface):
-        return good(f"{address} is routed through {exit_name}")
+        return ok(f"{address} is routed through {exit_name}")
     path = f"packets leave through {exit_name}" if exit_name else "there is no route"
     return broken(Fault.OTHER_ROUTE(address=address, interface=status.node.interface, path=path))
 
 
-def summarize_tunnel(steps: Mapping[str, Step]) -> Step:
+def summarize_tunnel(steps: Mapping[str, Finding]) -> Finding:
     """Return the step that decides whether packets of all sizes reach the far end."""
     tunnel_step = steps.get("tunnel")
     size_step = steps.get("packet size")
-    if tunnel_step is not None and size_step is not None and tunnel_step.state is StepState.GOOD:
-        return size_step if size_step.state is StepState.BROKEN else tunnel_step
+    if tunnel_step is not None and size_step is not None and tunnel_step.severity is Severity.OK:
+        return size_step if size_step.severity is Severity.PROBLEM else tunnel_step
 
     cause = find_cause(steps)
     if cause is not None:
@@ -390,7 +392,7 @@ def summarize_tunnel(steps: Mapping[str, Step]) -> Step:
     return tunnel_step or unknown("not tested")
 
 
-def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
+def _judge_silence(target: Endpoint, fault: Diagnosis) -> Finding:
     """Return the step for a host that `_probe_host` got no answer from: broken with `fault`, or unknown if this user
     wasn't allowed to test it. Testing a port takes a connection. Without a port it takes a ping, because many hosts
     answer nothing else."""
@@ -405,28 +407,28 @@ def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
     return unknown(f"not tested because {describe_ping_ban()}; add a TCP port to the address to test that instead")
 
 
-def _probe_host(target: Endpoint) -> Step | None:
+def _probe_host(target: Endpoint) -> Finding | None:
     """Connect to the target, and return the step "connection", or None if it stays silent. If the user has named no
     port, ping the host first, and fall back on connecting to DISCARD_PORT."""
     is_host_only = target.port == 0
     if is_host_only:
         round_trip_ms = measure_round_trip(target.ip)
         if round_trip_ms is not None:
-            return good(f"{target.ip} responded in {round_trip_ms:.1f} ms")
+            return ok(f"{target.ip} responded in {round_trip_ms:.1f} ms")
 
     began = time.monotonic()
     try:
         socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:
         if is_host_only:  # even a refusal shows that the host is up
-            return good(f"{target.ip} responded")
+            return ok(f"{target.ip} responded")
         return broken(Fault.SERVICE_REFUSES(name=Name(str(target.ip)), address=target.ip, port=target.port))
     except OSError:
         return None
     elapsed_ms = (time.monotonic() - began) * 1000
     if is_host_only:
-        return good(f"{target.ip} responded in {elapsed_ms:.1f} ms")
-    return good(f"{target.ip} responded on port {target.port} in {elapsed_ms:.1f} ms")
+        return ok(f"{target.ip} responded in {elapsed_ms:.1f} ms")
+    return ok(f"{target.ip} responded on port {target.port} in {elapsed_ms:.1f} ms")
 
 
 def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.client import ControlSocketError, DaemonNotRunning, get
@@ -18,6 +18,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.joining.settings import strip_join_settings
 from wesher.admin.settings.service import START_TIMEOUT_S
 from wesher.common.config.options import DEFAULT_USERS
+from wesher.common.findings import CHECK_LEVELS, Finding, Severity
 from wesher.common.host.files import prepare_file, read_text
 from wesher.common.host.programs import run_program
 from wesher.common.host.users import BadUsers, Credentials, act_as, resolve_agent_user
@@ -38,14 +39,6 @@ from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedNode, SavedState, StateError
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-class Finding(NamedTuple):
-    """An entry in the output of `wesher check --json`."""
-
-    level: str
-    what: str
-    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,17 +105,29 @@ class InstalledService:
         """Run `wesher check` with these settings and this cluster key, and return its errors and warnings. Raises
         CommandError if the check itself fails."""
         command = [sys.executable, "-I", "-m", "wesher", "check", "--json", *self._list_check_options()]
-        command += [f"{_get_option_name(variable)}={value}" for variable, value in variables.items() if value]
+        for variable, value in variables.items():
+            if value:
+                option = variable.removeprefix("WESHER_").lower().replace("_", "-")
+                command.append(f"--{option}={value}")
         if not self.get_option("WESHER_CLUSTER_KEY"):
             command.append("--cluster-key-file=/dev/stdin")
         done = run_program(*command, given=base64.b64encode(key).decode("ascii"), variables=self.unit.variables)
 
+        severities = {level: severity for severity, level in CHECK_LEVELS.items()}
         try:
             entries = json.loads(done.stdout)["findings"]
-            findings = [Finding(entry["level"], entry["what"], entry["text"]) for entry in entries]
+            findings = [Finding(severities[entry["level"]], entry["text"], check=entry["what"]) for entry in entries]
         except (ValueError, KeyError):
             raise CommandError(f"`wesher check` failed: {done.stderr.strip()}; nothing was changed") from None
-        return [finding for finding in findings if _matters_for_join(finding)]
+
+        # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
+        # `wesher join` also has more to say about the firewall.
+        return [
+            finding
+            for finding in findings
+            if finding.severity is Severity.PROBLEM
+            or (finding.severity is Severity.WARNING and finding.check not in ("cluster key", "firewall"))
+        ]
 
     def _list_check_options(self) -> list[str]:
         return ["--unit", self.name]
@@ -228,15 +233,3 @@ def find_service(name: str) -> InstalledService:
     if is_manual:
         return ManualService.read(name)
     return InstalledService.read(name)
-
-
-def _matters_for_join(finding: Finding) -> bool:
-    if finding.level == "warning":
-        # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
-        # `wesher join` also has more to say about the firewall.
-        return finding.what not in ("cluster key", "firewall")
-    return finding.level == "error"
-
-
-def _get_option_name(variable: str) -> str:
-    return "--" + variable.removeprefix("WESHER_").lower().replace("_", "-")

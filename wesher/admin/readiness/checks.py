@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from wesher.admin.readiness import machine, network
-from wesher.admin.readiness.start import CheckOutput, Component, Finding, PlannedStart, plan_start, run_check
+from wesher.admin.readiness.start import CheckOutput, Component, PlannedStart, plan_start, run_check
 from wesher.common.config.start_options import StartOptions
+from wesher.common.findings import Finding
 from wesher.common.service.systemd import Service
 from wesher.common.wording.advice import adapt_commands
 
@@ -61,6 +62,6 @@ def run_checks(options: StartOptions, service: Service | None = None) -> list[Fi
     for check in CHECKS:
         if not check.components & start.components:
             continue
-        for level, text in run_check(check.run, start):
-            findings.append(Finding(level, check.name, adapt_commands(text)))
+        for finding in run_check(check.run, start):
+            findings.append(replace(finding, check=check.name, text=adapt_commands(finding.text)))
     return findings

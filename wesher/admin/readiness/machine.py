@@ -18,13 +18,11 @@ from wesher.admin.readiness.start import (
     CheckOutput,
     Component,
     PlannedStart,
-    error,
-    ok,
     rate_failure,
-    warning,
 )
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.config.start_options import StartOptions
+from wesher.common.findings import ok, problem, warning
 from wesher.common.host.users import has_capability
 from wesher.common.service.systemd import Service, describe_misplaced_settings, find_read_only_obstacle
 from wesher.common.state.cluster_keys import ClusterKeys, apply_configured_key
@@ -65,7 +63,7 @@ def check_privileges(start: PlannedStart) -> CheckOutput:
             "everything"
         )
     elif is_separate_helper and not has_capability(NET_ADMIN):  # root, but with that capability removed
-        yield error(str(Fault.NEEDS_NET_ADMIN()))
+        yield problem(str(Fault.NEEDS_NET_ADMIN()))
     elif uid == 0:
         yield ok("root; wesher drops this privilege after starting")
     elif is_separate_helper:
@@ -116,7 +114,7 @@ def check_sandbox(start: PlannedStart) -> CheckOutput:
     try:
         check_kernel_support(mode)
     except NoSandbox as refused:
-        yield error(str(refused))
+        yield problem(str(refused))
         return
 
     missing_features = list_missing_features()
@@ -139,18 +137,18 @@ def check_helper_socket(start: PlannedStart) -> CheckOutput:
     try:
         info = os.stat(path)
     except OSError as missing:
-        yield error(f"no helper answers on {path}: {missing.strerror}; start wesher-privhelper, or correct the path")
+        yield problem(f"no helper answers on {path}: {missing.strerror}; start wesher-privhelper, or correct the path")
         return
 
     # Connecting takes search permission (x) on every parent directory, and write permission (w) on the socket.
     parents = list_path_prefixes(path)[:-1]
     denied = [parent for parent in parents if not has_permission(os.stat(parent), agent, stat.S_IXOTH)]
     if not stat.S_ISSOCK(info.st_mode):
-        yield error(f"{path} is not a socket; use the path of wesher-privhelper --listen")
+        yield problem(f"{path} is not a socket; use the path of wesher-privhelper --listen")
     elif denied:
-        yield error(f"uid {agent.uid} cannot reach {path}: no permission for {denied[0]}; choose another --listen")
+        yield problem(f"uid {agent.uid} cannot reach {path}: no permission for {denied[0]}; choose another --listen")
     elif not has_permission(info, agent, stat.S_IWOTH):
-        yield error(
+        yield problem(
             f"uid {agent.uid} may not connect to {path}, which belongs to uid {info.st_uid} (mode "
             f"{stat.S_IMODE(info.st_mode):o}); start wesher-privhelper with --agent-uid {agent.uid}"
         )
@@ -178,9 +176,9 @@ def check_runtime_directory(start: PlannedStart) -> CheckOutput:
     exists = hand_over_runtime(path, agent, dry_run=True)
 
     if _is_directory_in_the_way(start.options.control_socket):
-        yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EISDIR)}")
+        yield problem(f"cannot create the control socket in {path}: {os.strerror(errno.EISDIR)}")
     elif exists and _is_read_only(path):
-        yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EROFS)}")
+        yield problem(f"cannot create the control socket in {path}: {os.strerror(errno.EROFS)}")
     elif exists:
         yield ok(f"{path} can be used")
     else:
@@ -231,7 +229,7 @@ def _check_state_replacement(path: str, saved: SavedState, *, is_init: bool) -> 
     exists = size is not None
     if size is not None and size > MAX_STATE_FILE_BYTES:
         text = f"{path} is larger than 16 MiB, so wesher will not write a new one; move it away"
-        yield error(text) if is_init else warning(text)
+        yield problem(text) if is_init else warning(text)
     elif is_init:
         copy_note = f"; wesher will keep a copy of {path}" if exists else ""
         yield ok(f"a new mesh, because --init is set{copy_note}")
@@ -278,7 +276,7 @@ def _check_state_writable(start: PlannedStart) -> CheckOutput:
         return
 
     if start.given_key is None and start.saved_keys is None:
-        yield error(f"{reason}, so a new cluster key would be lost; {fix}, or supply a key")
+        yield problem(f"{reason}, so a new cluster key would be lost; {fix}, or supply a key")
     else:
         yield warning(f"{reason}, so known nodes will not be saved; {fix}")
 
@@ -348,7 +346,7 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
     try:
         fd = open_hosts_file(pinned.hosts_file)
     except HostsFileUnavailable as failure:
-        _, text = rate_failure(str(failure), failure, start)
+        text = rate_failure(str(failure), failure, start).text
         yield warning(text)
         return
     try:
@@ -413,7 +411,7 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
     if helper_unit and helper_unit["StandardInput"] == "file":
         reason = _find_open_error(hosts_file)
         if reason is not None:
-            yield error(
+            yield problem(
                 f"{hosts_file} cannot be opened ({reason}), so systemd cannot pass it to the helper, which would never "
                 "start; make it writable, or use the drop-in no-hosts-file.conf"
             )
@@ -421,7 +419,7 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
 
     obstacle = find_read_only_obstacle(service)
     if obstacle:
-        yield error(str(obstacle))
+        yield problem(str(obstacle))
 
 
 def _find_open_error(path: str) -> str | None:

@@ -22,14 +22,11 @@ from wesher.admin.readiness.start import (
     START_FAILURES,
     CheckOutput,
     Component,
-    Level,
     PlannedStart,
-    ok,
     rate_bind_failure,
-    warning,
 )
-from wesher.common.access.ingress import Severity
 from wesher.common.config.options import NOBODY, Route, describe_value
+from wesher.common.findings import Finding, Severity, ok, warning
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.users import Credentials, has_capability
 from wesher.common.service.systemd import can_run_services
@@ -96,12 +93,8 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
     try:
         open_metrics_socket(endpoint, start.pinned.overlay_net).close()
     except LaunchError as error:
-        level, text = rate_bind_failure(error, start)
-        if level is Level.ERROR:
-            level = Level.WARNING
-        yield level, text
-    else:
-        yield ok(f"{endpoint} is free")
+        finding = rate_bind_failure(error, start)
+        yield warning(finding.text) if finding.severity is Severity.PROBLEM else finding
 
 
 def check_join(start: PlannedStart) -> CheckOutput:
@@ -137,7 +130,7 @@ def _describe_start_without_join(start: PlannedStart) -> str:
 
 def _rate_contact(
     name: str, result: ContactResult, gossip_port: int, wireguard_port: int, get_port_advice: Callable[[], str]
-) -> tuple[Level, str]:
+) -> Finding:
     """Return the finding for one contact in --join, given the `result` of probing its addresses."""
     best = result.best_result  # for the address that answered, or else for the last one tried
     if result.failure:  # no address could be tried
@@ -375,7 +368,7 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
         yield _rate_accepted_subnet(start, accepted.network, accepted.gateways)
 
 
-def _rate_accepted_subnet(start: PlannedStart, network: Network, gateways: Sequence[str]) -> tuple[Level, str]:
+def _rate_accepted_subnet(start: PlannedStart, network: Network, gateways: Sequence[str]) -> Finding:
     """Return the finding for a subnet that this node accepts from `gateways`, or from any node if there are none."""
     if any(network.overlaps(route.network) for route in start.config.routes):
         return ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
@@ -491,8 +484,8 @@ def _read_configured_subnets(interface: str) -> set[Network]:
 
 def check_ingress(start: PlannedStart) -> CheckOutput:
     """Report what other firewalls would do with the connections that come out of the tunnels."""
-    for severity, text in judge_planned_ingress(start.options):
-        yield ok(text) if severity is Severity.NOTE else warning(text)
+    for finding in judge_planned_ingress(start.options):
+        yield ok(finding.text) if finding.severity is Severity.NOTE else warning(finding.text)
 
 
 def list_required_ports(start: PlannedStart) -> CheckOutput:

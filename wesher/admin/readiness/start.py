@@ -12,10 +12,10 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from enum import Flag, StrEnum, auto
+from enum import Flag, auto
 from functools import cached_property
 from ipaddress import IPv4Address
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.options import Pinned
@@ -27,6 +27,7 @@ from wesher.common.address.bind import BindAddress
 from wesher.common.address.lookup import choose_advertised_address, find_fixed_address
 from wesher.common.config.agent import AgentConfig
 from wesher.common.config.start_options import StartOptions, check_option_conflicts
+from wesher.common.findings import CHECK_LEVELS, COLOURS, Finding, ok, problem, warning
 from wesher.common.host.addresses import InterfaceReader, is_of_this_host
 from wesher.common.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
 from wesher.common.service.systemd import Service
@@ -35,7 +36,7 @@ from wesher.common.state.file import EMPTY_STATE, StartError, StateFile, read_st
 from wesher.common.state.saved_state import SavedState
 from wesher.common.wire.endpoint import Endpoint, make_endpoint
 from wesher.common.wire.extensions import AddressReport
-from wesher.common.wording.text import Colour, Line, format_columns, replace_unprintable
+from wesher.common.wording.text import Line, format_columns, replace_unprintable
 from wesher.launcher.keys import BadKeyFile
 from wesher.launcher.plan import (
     choose_bind_address,
@@ -54,46 +55,19 @@ START_FAILURES: Final = (LaunchError, BadKeyFile, StartError)
 T = TypeVar("T")
 
 
-class Level(StrEnum):
-    """The severity of a finding. Only an ERROR would stop the start."""
-
-    OK = "ok"
-    WARNING = "warning"
-    ERROR = "error"
-
-
-class Finding(NamedTuple):
-    """One line of output. `what` is the name of the check, and `text` has the result and any fix."""
-
-    level: Level
-    what: str
-    text: str
-
-
-CheckOutput = Iterator[tuple[Level, str]]
-"""The findings of one check, without its name."""
-
-
-def ok(text: str) -> tuple[Level, str]:
-    return Level.OK, text
-
-
-def warning(text: str) -> tuple[Level, str]:
-    """Return a finding about a drawback, or about something that could not be checked."""
-    return Level.WARNING, text
-
-
-def error(text: str) -> tuple[Level, str]:
-    """Return a finding that would stop the start."""
-    return Level.ERROR, text
+CheckOutput = Iterator[Finding]
+"""The findings of one check, without its name. A problem would stop the start, and a warning is about a drawback, or
+about something that could not be checked."""
 
 
 def format_findings(findings: Sequence[Finding], max_width: int | None = None) -> Iterator[Line]:
     """Yield the table that `wesher check` prints."""
-    width = max(map(len, Level))
-    colours = {Level.WARNING: Colour.DOUBTFUL, Level.ERROR: Colour.WRONG}
-    rows = [(level.ljust(width), what, replace_unprintable(text)) for level, what, text in findings]
-    return format_columns(rows, (colours.get(finding.level) for finding in findings), max_width)
+    width = max(map(len, CHECK_LEVELS.values()))
+    rows = [
+        (CHECK_LEVELS[finding.severity].ljust(width), finding.check, replace_unprintable(finding.text))
+        for finding in findings
+    ]
+    return format_columns(rows, (COLOURS.get(finding.severity) for finding in findings), max_width)
 
 
 class Component(Flag):
@@ -369,8 +343,8 @@ def run_check(check: Callable[[PlannedStart], CheckOutput], start: PlannedStart)
         yield rate_failure(text, failure, start)
 
 
-def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tuple[Level, str]:
-    """Turn a failure into a finding. It isn't always an ERROR: root may have a permission that this user lacks, and a
+def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> Finding:
+    """Turn a failure into a finding. It isn't always a problem: root may have a permission that this user lacks, and a
     running wesher may be what uses the port or the name."""
     numbers = _collect_error_numbers(failure)
     is_denied = errno.EACCES in numbers or errno.EPERM in numbers
@@ -379,13 +353,13 @@ def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tupl
     if is_denied and start.is_root_assumed:
         return warning(f"{text} (checked as uid {os.geteuid()}; use sudo to be sure)")
     if not is_in_use or start.is_running is False:
-        return error(text)
+        return problem(text)
     if start.is_running:
         return ok("in use, probably by the running wesher")
     return warning(f"{text} (a running wesher may be using it; use sudo to be sure)")
 
 
-def rate_bind_failure(failure: LaunchError, start: PlannedStart) -> tuple[Level, str]:
+def rate_bind_failure(failure: LaunchError, start: PlannedStart) -> Finding:
     """Like `rate_failure`, for one of the agent's own ports."""
     if not start.is_running and start.has_stored_sockets and errno.EADDRINUSE in _collect_error_numbers(failure):
         return ok("in use, probably by systemd, which keeps it while wesher restarts")

@@ -16,6 +16,7 @@ from wesher.admin.settings.planning import get_daemon
 from wesher.common.access.policy import parse_rules
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import parse_overlay_net
+from wesher.common.findings import STEP_STATES, Finding, broken
 from wesher.common.rpc.diagnosis import (
     ExamineDevice,
     ExamineFirewall,
@@ -27,7 +28,6 @@ from wesher.common.rpc.diagnosis import (
 )
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Fault
-from wesher.common.wording.steps import Step, broken
 from wesher.common.wording.text import Name
 
 
@@ -96,7 +96,7 @@ def _get_daemon(unit: str) -> Daemon:
     return get_daemon(read_own_settings(unit))
 
 
-def _report(steps: Mapping[str, Step], gateway: Name | None = None) -> Steps:
+def _report(steps: Mapping[str, Finding], gateway: Name | None = None) -> Steps:
     """Return the steps as an answer, in which only those whose fault is the cause have a fix."""
     cause = find_cause(steps)
     reported = []
@@ -104,5 +104,5 @@ def _report(steps: Mapping[str, Step], gateway: Name | None = None) -> Steps:
         fix = ""
         if cause is not None and step.fault is cause:
             fix = cause.remedy
-        reported.append(ReportedStep(name=name, state=step.state, text=step.text, fix=fix))
+        reported.append(ReportedStep(name=name, state=STEP_STATES[step.severity], text=step.text, fix=fix))
     return Steps(steps=tuple(reported), gateway=gateway)

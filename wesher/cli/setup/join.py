@@ -49,18 +49,19 @@ from wesher.admin.joining.preflight import (
     probe_mesh,
 )
 from wesher.admin.joining.self_signing import SelfSigning, settle_owners
-from wesher.admin.joining.service import Finding, InstalledService, ManualService, find_service
+from wesher.admin.joining.service import InstalledService, ManualService, find_service
 from wesher.admin.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
 from wesher.admin.settings.clients import list_clients
 from wesher.admin.settings.service import settle_trial
 from wesher.cli.options import complete_service
 from wesher.cli.setup.secret import read_secret
 from wesher.cli.terminal import say, show
-from wesher.common.access.ingress import Ingress
 from wesher.common.admission.token import Invitation, decode_token, is_token
 from wesher.common.config.changes import NEW_MESH_MARK
 from wesher.common.config.options import describe_value, parse_cluster_key, parse_join, parse_owners
 from wesher.common.config.settings import Settings
+from wesher.common.findings import CHECK_LEVELS, Finding, Severity
+from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.host.programs import make_start_command
 from wesher.common.output.messages import CommandError, UserError, warn
@@ -530,8 +531,8 @@ def _offers_new_contacts(mesh: _Mesh, candidate: _Candidate) -> bool:
 def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
     """Print the findings of `wesher check`, and raise CommandError if any of them is an error."""
     for finding in findings:
-        say(replace_unprintable(f"{finding.level}: {finding.what}: {finding.text}"))
-    if any(finding.level == "error" for finding in findings):
+        say(replace_unprintable(f"{CHECK_LEVELS[finding.severity]}: {finding.check}: {finding.text}"))
+    if any(finding.severity is Severity.PROBLEM for finding in findings):
         raise CommandError("this host cannot join yet, and nothing was changed; fix the errors above and try again")
 
 
@@ -545,8 +546,8 @@ def _warn_of_closed_ingress(candidate: _Candidate) -> None:
 
     has_owner = bool(settings.parse("owner"))
     is_gateway = bool(settings.parse("routes"))
-    for _, text in ingress.judge(rules, has_owner=has_owner, is_gateway=is_gateway):
-        warn(text)
+    for finding in ingress.judge(rules, has_owner=has_owner, is_gateway=is_gateway):
+        warn(finding.text)
     if rules:  # gossip needs its port even with allow=none, for which `judge` reports no closed ports
         for text in ingress.find_closed_gossip(settings.parse("cluster-port")):
             warn(text)

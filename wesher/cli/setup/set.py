@@ -30,7 +30,6 @@ from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.cli.daemon.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.cli.terminal import say, show
-from wesher.common.access.ingress import Severity
 from wesher.common.config.changes import (
     SETTABLE,
     add_resets,
@@ -42,6 +41,7 @@ from wesher.common.config.changes import (
 )
 from wesher.common.config.options import describe_value
 from wesher.common.config.settings import Settings
+from wesher.common.findings import Severity
 from wesher.common.host.release import is_in_container
 from wesher.common.mesh_file.parser import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
 from wesher.common.output.messages import CommandError, UserError, warn
@@ -283,9 +283,9 @@ def _apply_with_progress(unit: str, file: SettingsFile, plan: SettingsPlan, *, f
 
 def _warn_of_host_firewall(plan: SettingsPlan) -> None:
     """Warn if the host's own firewall is at odds with the plan's access rules."""
-    for severity, text in judge_planned_ingress(plan.options):
-        if severity is not Severity.NOTE:
-            warn(text)
+    for finding in judge_planned_ingress(plan.options):
+        if finding.severity is not Severity.NOTE:
+            warn(finding.text)
 
 
 def _describe_changes(plan: SettingsPlan) -> Iterator[str]:

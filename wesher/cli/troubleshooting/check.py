@@ -7,19 +7,21 @@ import os
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from wesher.admin.readiness.checks import run_checks
 from wesher.admin.readiness.machine import check_service
-from wesher.admin.readiness.start import Finding, Level, format_findings
+from wesher.admin.readiness.start import format_findings
 from wesher.admin.settings.new_mesh import choose_new_net, is_founding
 from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
 from wesher.cli.terminal import render, show_text
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
 from wesher.common.config.start_options import OptionConflict
+from wesher.common.findings import CHECK_LEVELS, Finding, Severity
 from wesher.common.output.messages import CommandError, ProblemFound, UserError
 from wesher.common.output.screen import progress
 from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
@@ -61,7 +63,7 @@ class CheckCommand(GroupedCommand):
                 read_env_file(Instance.of_unit(unit).settings_file)
             service = read_service(unit)
         except (BadSettingsFile, BadEnvironmentFile) as error:
-            _report([Finding(Level.ERROR, "settings", str(error))], as_json="--json" in args)
+            _report([Finding(Severity.PROBLEM, str(error), check="settings")], as_json="--json" in args)
         except NoUnit as error:
             raise click.UsageError(str(error), ctx) from None
 
@@ -80,7 +82,7 @@ def _check_file_for_manual_start(*, as_json: bool) -> None:
     try:
         read_env_file(Instance().settings_file)
     except BadSettingsFile as error:
-        _report([Finding(Level.ERROR, "settings", str(error))], as_json=as_json)
+        _report([Finding(Severity.PROBLEM, str(error), check="settings")], as_json=as_json)
     except UserError:  # the settings are private
         return
 
@@ -127,17 +129,21 @@ def _run_check(*, as_json: bool, **values: Any) -> None:
     except OptionConflict as error:
         raise click.UsageError(str(error)) from None
     if service is not None:
-        findings += [Finding(level, "unit", text) for level, text in check_service(service, options.hosts_file)]
+        findings += [replace(finding, check="unit") for finding in check_service(service, options.hosts_file)]
     _report(findings, as_json=as_json)
 
 
 def _report(findings: list[Finding], *, as_json: bool) -> None:
     """Print the findings, and exit with status 4 if one is an error."""
     if as_json:
-        click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
+        rows = [
+            {"level": CHECK_LEVELS[finding.severity], "what": finding.check, "text": finding.text}
+            for finding in findings
+        ]
+        click.echo(json.dumps({"findings": rows}, indent=2))
     else:
         show_text(render(findings, format_findings))
-    if any(finding.level is Level.ERROR for finding in findings):
+    if any(finding.severity is Severity.PROBLEM for finding in findings):
         sys.exit(ProblemFound.exit_status)
 
 

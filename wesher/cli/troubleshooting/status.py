@@ -26,6 +26,7 @@ from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_age, format_ranked_table
 from wesher.common.config.guests import list_admitted, parse_guests
 from wesher.common.config.options import GUESTS_FILE, NO_RULES, parse_access_rules
+from wesher.common.findings import Severity
 from wesher.common.host.reader import delegate
 from wesher.common.output.messages import ProblemFound, UserError, warn
 from wesher.common.output.screen import progress
@@ -46,7 +47,7 @@ from wesher.common.wording.text import (
 
 if TYPE_CHECKING:
     from wesher.admin.diagnosis.examiner import TunnelExaminer
-    from wesher.common.access.ingress import Ingress
+    from wesher.common.firewalls.ingress import Ingress
 
 REDRAW_INTERVAL_S: Final = 2.0  # for `status --watch`
 
@@ -434,10 +435,6 @@ def _check_firewall(
 ) -> _FirewallReport:
     """Return what this host's firewall does to the mesh's traffic, and which peers seem to drop ours. The `examiner`
     must have tested the tunnels."""
-    # This process has dropped root, and may be unable to read wesher's files. The import still works, because
-    # `check_health` has already loaded the module by importing ingress_rules.
-    from wesher.common.access.ingress import Severity  # noqa: PLC0415
-
     access_rules = daemon.settings.get_text("allow")
     rules = parse_access_rules(access_rules) if access_rules else ()
     ingress = read_ingress()
@@ -445,11 +442,11 @@ def _check_firewall(
     problems = []
     warnings = []
     has_owner = status.node.approved is not None  # with an owner, it is True or False
-    for severity, text in ingress.judge(rules, has_owner=has_owner, is_gateway=bool(status.routes)):
-        if severity is Severity.PROBLEM:
-            problems.append(text)
-        elif severity is Severity.WARNING:
-            warnings.append(text)
+    for finding in ingress.judge(rules, has_owner=has_owner, is_gateway=bool(status.routes)):
+        if finding.severity is Severity.PROBLEM:
+            problems.append(finding.text)
+        elif finding.severity is Severity.WARNING:
+            warnings.append(finding.text)
     warnings += find_unforwarded()
 
     # A "hidden" node accepts no connections from outside. If the cause isn't its own firewall, check that the cluster

@@ -24,15 +24,15 @@ from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_p
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
 from wesher.cli.troubleshooting.status import list_served_guests
-from wesher.common.access.ingress import Ingress
 from wesher.common.config.guests import GuestAddress, parse_guests, select_guest_nets
 from wesher.common.dns.files import find_own_line
+from wesher.common.findings import STEP_STATES, Finding, Severity
+from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.reader import delegate
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import Step, StepState
 from wesher.common.wording.text import Name, abbreviate_list
 
 _UNKNOWN_DEVICE: Final = (Fault.NO_SUCH_MACHINE, Fault.NO_NODE_THERE, Fault.STRANGER)
@@ -43,7 +43,7 @@ class _Examination(NamedTuple):
 
     near: Name
     far: Name
-    steps: dict[str, Step]
+    steps: dict[str, Finding]
 
 
 @click.command()
@@ -94,9 +94,9 @@ def _is_peer(name: Name, status: NodeStatus) -> bool:
     return any(peer.name == name for peer in status.peers)
 
 
-def _print_as_json(steps: Mapping[str, Step], cause: Diagnosis | None) -> None:
+def _print_as_json(steps: Mapping[str, Finding], cause: Diagnosis | None) -> None:
     remedy = None if cause is None else cause.remedy
-    rows = [{"step": name, "state": step.state, "text": step.text} for name, step in steps.items()]
+    rows = [{"step": name, "state": STEP_STATES[step.severity], "text": step.text} for name, step in steps.items()]
     click.echo(json.dumps({"steps": rows, "fix": remedy}, indent=2))
 
 
@@ -104,7 +104,7 @@ def _conclude(examination: _Examination, cause: Diagnosis | None) -> str:
     """Return the line that follows the steps: the fix for `cause`, or that nothing is broken."""
     if cause is not None:
         return f"What to do: {cause.remedy}"
-    if any(step.state is StepState.UNKNOWN for step in examination.steps.values()):
+    if any(step.severity is Severity.UNKNOWN for step in examination.steps.values()):
         return "No broken step was found, but those marked ? could not be tested."
     return f"No step is broken between {examination.near} and {examination.far}."
 

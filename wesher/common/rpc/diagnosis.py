@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import Annotated
 
+from wesher.common.findings import STEP_STATES, Severity, StepState
 from wesher.common.parsing.fields import Address, MemberName, Port, Subnet, make_pattern_validator
 from wesher.common.rpc.protocol import Text
-from wesher.common.wording.steps import StepState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,9 +55,13 @@ class ReportedStep:
     """One step with its verdict. Of the steps in one answer, only the one to fix first has a `fix`."""
 
     name: Annotated[str, make_pattern_validator("[a-z ]{1,16}")]
-    state: Annotated[StepState, StepState]
+    state: StepState
     text: Text
     fix: Text = ""
+
+    @property
+    def severity(self) -> Severity:
+        return next(severity for severity, state in STEP_STATES.items() if state == self.state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
-from wesher.common.access.ingress import Ingress
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_overlay_net
 from wesher.common.config.settings import Settings
+from wesher.common.firewalls.ingress import Ingress
 from wesher.common.parsing.bounded_json import parse_json, to_json
 from wesher.common.parsing.fields import (
     Address,

@@ -6,10 +6,10 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 
 from privhelper.options import AccessRule
-from wesher.common.access.ingress import Severity
 from wesher.common.access.policy import allows_all, parse_rules
 from wesher.common.access.rules import is_wide_open
 from wesher.common.config.settings import Settings
+from wesher.common.findings import Severity
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts
 from wesher.owner import terminal
@@ -33,7 +33,9 @@ def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes
             asserted=file.select_required(name),
             is_in_force=not _runs_wide_open(node_facts),
         )
-        warnings = [f"warning: {text}" for severity, text in findings if with_notes or severity is not Severity.NOTE]
+        warnings = [
+            f"warning: {finding.text}" for finding in findings if with_notes or finding.severity is not Severity.NOTE
+        ]
         terminal.quote(name, warnings)
 
 

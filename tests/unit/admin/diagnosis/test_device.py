@@ -12,9 +12,9 @@ from tests.unit.cli import status_answers
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.diagnosis import device
 from wesher.admin.diagnosis.device import Sample
+from wesher.common.findings import Finding, Severity
 from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.wording.faults import Fault
-from wesher.common.wording.steps import Step, StepState
 from wesher.common.wording.text import Name
 
 HOME, TRAIN = "45.33.1.1:4000", "45.33.2.2:5000"
@@ -30,7 +30,7 @@ STATUS = parse_json(json.dumps(ANSWER).encode(), NodeStatus)
 
 def examine(
     monkeypatch: pytest.MonkeyPatch, packets: dict[float, str], *, handshake_s: int = 40, own_address: str = "45.33.9.9"
-) -> Step:
+) -> Finding:
     """Examine a device that was last at HOME. `packets` has their sources, by the seconds after which they arrive."""
     clock = SimpleNamespace(now_s=0.0)
 
@@ -63,7 +63,7 @@ def test_a_device_is_judged_by_its_next_packets(
     monkeypatch: pytest.MonkeyPatch, packets: dict[float, str], fault: Fault | None
 ) -> None:
     step = examine(monkeypatch, packets)
-    assert (step.state is StepState.GOOD, step.fault and step.fault.fault) == (fault is None, fault)
+    assert (step.severity is Severity.OK, step.fault and step.fault.fault) == (fault is None, fault)
 
 
 @pytest.mark.parametrize("handshake_s", [40, 400])

@@ -16,9 +16,9 @@ from wesher.admin.diagnosis.probes import EndpointResult
 from wesher.admin.diagnosis.proof import Proof
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, format_steps
 from wesher.cli.terminal import style_line
+from wesher.common.findings import Severity, broken, ok
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Fault, read_reason
-from wesher.common.wording.steps import StepState, broken, good
 from wesher.common.wording.text import Name
 
 TESTS = LocalTests(
@@ -73,7 +73,7 @@ GONE = replace(FACTS.far, addr=None)
 
 
 def test_all_steps_are_good_if_all_is_well():
-    assert {step.state for step in examine(FACTS).values()} == {StepState.GOOD}
+    assert {step.severity for step in examine(FACTS).values()} == {Severity.OK}
 
 
 @pytest.mark.parametrize(
@@ -119,8 +119,8 @@ def test_all_steps_are_good_if_all_is_well():
 )
 def test_the_first_broken_step_has_a_remedy(facts, broken, remedy):
     steps = examine(facts)
-    states = {name: step.state for name, step in steps.items()}
-    assert next(name for name, state in states.items() if state is StepState.BROKEN) == broken
+    states = {name: step.severity for name, step in steps.items()}
+    assert next(name for name, state in states.items() if state is Severity.PROBLEM) == broken
     cause = find_cause(steps)
     assert cause is not None
     assert remedy in cause.remedy
@@ -181,7 +181,7 @@ def test_no_step_is_broken_between_hidden_members_with_a_relay():
     """The text names the relay. A third member cannot know whether an idle tunnel between them works."""
     facts = hide(change({"source_ip": ROUTER}, {"source_ip": ROUTER}, outer=None), "near", "far", relay=Name("r"))
     steps = examine(replace(facts, path="relayed by r"))
-    assert {step.state for step in steps.values()} == {StepState.GOOD}
+    assert {step.severity for step in steps.values()} == {Severity.OK}
     assert steps["path"].text == "relayed by r"
     idle = {"last_handshake_s": None}
     assert find_cause(examine(hide(replace(change(idle, idle), local=None), "near", "far"))) is None
@@ -192,14 +192,14 @@ def test_a_missing_report_is_no_reason():
     for far in (replace(FACTS.far, tunnel=None), replace(FACTS.far, tunnel=None, failure=read_reason("NO_REPORT"))):
         steps = examine(replace(FACTS, far=far))
         assert find_cause(steps) is None
-        assert [name for name, step in steps.items() if step.state is StepState.UNKNOWN] == ["return path", "peers"]
+        assert [name for name, step in steps.items() if step.severity is Severity.UNKNOWN] == ["return path", "peers"]
 
 
 def test_a_third_member_has_only_the_reports_of_both_ends():
     """It cannot test the path, so it says so."""
     steps = examine(replace(FACTS, local=None))
     assert find_cause(steps) is None
-    assert [name for name, step in steps.items() if step.state is StepState.UNKNOWN] == [
+    assert [name for name, step in steps.items() if step.severity is Severity.UNKNOWN] == [
         "route",
         "tunnel",
         "packet size",
@@ -249,5 +249,5 @@ def test_a_name_in_a_command_is_one_argument_for_the_shell():
 @pytest.mark.parametrize("tunnel_works", [False, True])
 def test_a_closed_gossip_port_only_explains_a_silent_service_if_the_tunnel_fails_too(tunnel_works: bool) -> None:
     closed, silent = broken(Fault.NO_PUBLIC_MEMBER()), broken(Fault.TUNNELS_SILENT())  # any two faults will do
-    steps = {"return path": closed, "tunnel": good("") if tunnel_works else closed, "connection": silent}
+    steps = {"return path": closed, "tunnel": ok("") if tunnel_works else closed, "connection": silent}
     assert find_cause(steps) is (silent if tunnel_works else closed).fault

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from wesher.admin.readiness.machine import check_service
-from wesher.admin.readiness.start import Level
+from wesher.common.findings import Severity
 from wesher.common.service import dbus, instance
 from wesher.common.service import systemd as unit
 from wesher.common.service.systemd import NoUnit, Service, read_service
@@ -172,16 +172,16 @@ def test_the_options_of_the_service_replace_the_variables_of_the_shell(
 # --- what systemd does before the start
 
 
-def findings(service: Service, hosts_file: object = "/etc/hosts") -> list[tuple[Level, str]]:
+def findings(service: Service, hosts_file: object = "/etc/hosts") -> list[tuple[Severity, str]]:
     """Return the findings about a service with these options."""
-    return list(check_service(service, str(hosts_file)))
+    return [(finding.severity, finding.text) for finding in check_service(service, str(hosts_file))]
 
 
 def test_a_hosts_file_that_systemd_cannot_open_for_the_helper_is_an_error(systemd: Systemd, tmp_path: Path) -> None:
     """The helper would never start. systemd makes a missing file."""
     assert findings(read_service("wesher@lab"), tmp_path / "hosts") == []
     ((level, text),) = findings(read_service("wesher@lab"), tmp_path)
-    assert level == Level.ERROR
+    assert level == Severity.PROBLEM
     assert text.startswith(f"{tmp_path} cannot be opened (Is a directory), so systemd cannot pass it to the helper")
     systemd.services["wesher-privhelper@lab"]["StandardInput"] = "null"
     assert findings(read_service("wesher@lab"), tmp_path) == []
@@ -194,7 +194,7 @@ def test_a_service_that_has_changed_since_systemd_loaded_it_is_a_warning(
     """The check uses the loaded version."""
     systemd.services[name]["NeedDaemonReload"] = True
     ((level, text),) = findings(read_service("wesher@lab"), tmp_path / "hosts")
-    assert level == Level.WARNING
+    assert level == Severity.WARNING
     assert text.startswith(f"{name}.service has changed since systemd loaded it, ")
 
 
@@ -221,5 +221,5 @@ def test_a_setting_that_blocking_or_forwarding_would_miss_is_a_warning(
         systemd.services[name]["Environment"] = [setting]
     found = findings(read_service("wesher@lab"), tmp_path / "hosts")
     fix = f"{setting.partition('=')[2]} in {tmp_path}/wesher-lab"
-    expected = [(Level.WARNING, True)] if is_misplaced else []
+    expected = [(Severity.WARNING, True)] if is_misplaced else []
     assert [(level, text.endswith(fix)) for level, text in found] == expected

@@ -16,13 +16,13 @@ from ipaddress import ip_network
 from typing import Final
 
 from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.firewalls.foreign_rules import Packet, is_dropped
 from wesher.common.host.programs import find_program, run_program
 from wesher.common.host.reader import delegate, delegate_with_record
 from wesher.common.host.release import is_in_container
 from wesher.common.wording.advice import get_setup
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.exits import read_uplinks
-from wesher.gateway.foreign_rules import Packet, is_dropped
 from wesher.gateway.foreign_tables import IPTABLES_TABLES, ListingError, read_base_chains
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"

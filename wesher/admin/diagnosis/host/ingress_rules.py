@@ -1,5 +1,5 @@
-"""Read which ports this host's other firewalls close to the tunnels, so that access/ingress.py can judge them. Only the
-rules are read, so the overlay interface needn't exist."""
+"""Read which ports this host's other firewalls close to the tunnels, so that firewalls/ingress.py can judge them. Only
+the rules are read, so the overlay interface needn't exist."""
 
 from __future__ import annotations
 
@@ -11,26 +11,35 @@ from typing import Any
 
 from privhelper.addressing import Network
 from privhelper.sandbox import NET_ADMIN
-from wesher.common.access.ingress import Firewall, Ingress, Manager, Severity
 from wesher.common.access.policy import parse_rules, restrict_to_subnet
 from wesher.common.access.rules import Rules
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, list_admitted, parse_guests, select_guest_nets
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes, parse_overlay_net
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
+from wesher.common.findings import Finding
+from wesher.common.firewalls.foreign_rules import (
+    BaseChain,
+    Packet,
+    Rule,
+    find_dropped_ports,
+    find_translated_ports,
+    is_matched,
+)
+from wesher.common.firewalls.ingress import Firewall, Ingress, Opener
+from wesher.common.firewalls.managers import Manager, recognize, recognize_editor
 from wesher.common.host.files import read_text
 from wesher.common.host.users import has_capability
 from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
 from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.exits import read_exits
-from wesher.gateway.foreign_rules import Packet, Rule, find_dropped_ports, find_translated_ports, is_matched
-from wesher.gateway.foreign_tables import BaseChain, ListingError, read_base_chains
+from wesher.gateway.foreign_tables import ListingError, read_base_chains
 from wesher.gateway.guests import read_port
 from wesher.gateway.state import read_plan
 
 
-def judge_planned_ingress(options: StartOptions) -> list[tuple[Severity, str]]:
+def judge_planned_ingress(options: StartOptions) -> list[Finding]:
     """Return the findings for a node that would start with these options."""
     subnets = [route.network for route in options.accept_routes]
     guest_ports = _list_guest_ports(subnets, options.allow, options.guests)
@@ -223,7 +232,7 @@ def _exclude_translated(packet: Packet, prerouting_chains: Iterable[BaseChain]) 
 
 def describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
     """Return which program manages the chain, and at which ports it certainly drops these packets."""
-    manager = _choose_manager(base, tcp)
+    manager = _choose_opener(base, tcp)
     zone = _find_zone(base, tcp)
     family: Any = base.program if manager == "iptables" else base.family
     return Firewall(
@@ -237,37 +246,24 @@ def describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
     )
 
 
-def _choose_manager(base: BaseChain, packet: Packet) -> Manager:
+def _choose_opener(base: BaseChain, packet: Packet) -> Opener:
     """Return the program, and the form of its command, with which the user can make the chain accept `packet`."""
+    manager = recognize(base)
     zone = _find_zone(base, packet)
-    if zone is not None:
+    if manager is Manager.FIREWALLD and zone is not None:
         return "firewalld-source" if "saddr" in zone.conditions else "firewalld"
 
-    ufw_manager = _try_ufw_commands(base, packet)
-    if ufw_manager is not None:
-        return ufw_manager
+    # Try ufw's two commands on a copy of the rules, since an earlier `deny` or another rule may defeat them.
+    ufw_chain = "ufw6-user-input" if "ufw6-user-input" in base.chains else "ufw-user-input"
+    if manager is Manager.UFW and ufw_chain in base.chains:
+        rules = base.chains[ufw_chain]
+        accept = Rule("", "accept")
+        attempts: dict[Opener, list[Rule]] = {"ufw": [*rules, accept], "ufw-prepend": [accept, *rules]}
+        for opener, changed_rules in attempts.items():
+            if not _find_dropped(base._replace(chains={**base.chains, ufw_chain: changed_rules}), packet):
+                return opener
 
-    if base.program and base.name == "INPUT":
-        return "iptables"
-    return "nft"
-
-
-def _try_ufw_commands(base: BaseChain, packet: Packet) -> Manager | None:
-    """Return "ufw" if appending a ufw rule would let `packet` in, or else "ufw-prepend" if prepending one would, or
-    else None. Both are tried on a copy of the rules, since an earlier `deny` or another rule may defeat them."""
-    ufw_chains = [name for name in ("ufw-user-input", "ufw6-user-input") if name in base.chains]
-    if not ufw_chains:
-        return None
-
-    chain = ufw_chains[0]
-    rules = base.chains[chain]
-    accept = Rule("", "accept")
-    attempts: dict[Manager, list[Rule]] = {"ufw": [*rules, accept], "ufw-prepend": [accept, *rules]}
-    for manager, changed_rules in attempts.items():
-        changed_base = base._replace(chains={**base.chains, chain: changed_rules})
-        if not _find_dropped(changed_base, packet):
-            return manager
-    return None
+    return "iptables" if recognize_editor(base) is Manager.IPTABLES else "nft"
 
 
 def _find_zone(base: BaseChain, packet: Packet) -> Rule | None:

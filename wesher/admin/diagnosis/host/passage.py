@@ -14,16 +14,16 @@ from typing import Final
 from privhelper.addressing import Address, Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.host.ingress_rules import describe_firewall
-from wesher.common.access.ingress import Ingress
 from wesher.common.access.rules import Rules
+from wesher.common.findings import Finding, broken, ok, unknown
+from wesher.common.firewalls.foreign_rules import BaseChain, Packet, find_translated_ports, is_dropped, may_be_dropped
+from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.users import has_capability
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.gateway.blockers import Flow, find_blockers
-from wesher.gateway.foreign_rules import Packet, find_translated_ports, is_dropped, may_be_dropped
-from wesher.gateway.foreign_tables import BaseChain, ListingError, read_base_chains
+from wesher.gateway.foreign_tables import ListingError, read_base_chains
 from wesher.launcher.wireguard.link import find_route_interface
 
 _IS_FOR_THIS_HOST: Final = "fib daddr type local"
@@ -61,7 +61,7 @@ class Connection:
         )
 
 
-def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules) -> Step:
+def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules) -> Finding:
     """Return the step for a connection to this host, or through it. The fix depends on this node's access `rules`."""
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return unknown("the host's firewall cannot be read from a container")
@@ -73,7 +73,7 @@ def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules)
         return unknown("cannot read the firewall; check that this works: sudo nft list ruleset")
 
 
-def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -> Step:
+def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -> Finding:
     """Return the step for a connection to this host itself."""
     packet = connection.make_first_packet()
     port = connection.target.port
@@ -110,7 +110,7 @@ def _explain_input_drop(base: BaseChain, connection: Connection, overlay_net: Ne
     return Fault.CONNECTION_DROPPED(firewall=firewall.name, address=connection.source, port=port, open_ingress=fix)
 
 
-def _examine_forwarding(connection: Connection) -> Step:
+def _examine_forwarding(connection: Connection) -> Finding:
     """Return the step for a connection that this host forwards to another."""
     address = connection.target.ip
     exit_interface = find_route_interface(address)
@@ -131,12 +131,12 @@ def _examine_forwarding(connection: Connection) -> Step:
     return _check_possible_drops(passages, f"no firewall keeps {connection.source} from {connection.target}")
 
 
-def _check_possible_drops(passages: list[tuple[BaseChain, Packet]], good_text: str) -> Step:
+def _check_possible_drops(passages: list[tuple[BaseChain, Packet]], good_text: str) -> Finding:
     """Return a good step, unless one of the `passages`, each a chain and a packet that passes it, may end in a drop."""
     for base, packet in passages:
         if may_be_dropped(base.chains, base.name, base.policy, packet):
             return unknown(f"a rule in the table {base.family} {base.table} may drop the connection")
-    return good(good_text)
+    return ok(good_text)
 
 
 def _assume_local_destination(base: BaseChain) -> BaseChain:

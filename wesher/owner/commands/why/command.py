@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from wesher.common.findings import COLOURS, STEP_LABELS, STEP_STATES, Severity
 from wesher.common.output.messages import CommandError, ProblemFound
-from wesher.common.wording.steps import STEP_COLOURS, STEP_LABELS, StepState
 from wesher.common.wording.text import Span
 from wesher.owner import terminal
 from wesher.owner.commands.why.question import Arguments, Question, resolve
@@ -53,17 +53,22 @@ def _is_complete(question: Question, findings: Sequence[Finding]) -> bool:
     """Return whether the source has made the connection, or else every step up to the service is good."""
     if question.guest is None:
         return is_connected(findings)
-    return findings[-1].step == "service" and all(finding.state is StepState.GOOD for finding in findings)
+    return findings[-1].step == "service" and all(finding.severity is Severity.OK for finding in findings)
 
 
 def _to_json(finding: Finding) -> dict[str, str]:
-    return {"node": finding.node.raw, "step": finding.step, "state": finding.state, "text": finding.text}
+    return {
+        "node": finding.node.raw,
+        "step": finding.step,
+        "state": STEP_STATES[finding.severity],
+        "text": finding.text,
+    }
 
 
 def _tabulate(findings: Sequence[Finding]) -> terminal.Table:
     rows = []
     for finding in findings:
-        label = Span(STEP_LABELS[finding.state], STEP_COLOURS.get(finding.state))
+        label = Span(STEP_LABELS[finding.severity], COLOURS.get(finding.severity))
         rows.append((label, finding.node, finding.step, finding.text))
     return terminal.Table((), rows)
 

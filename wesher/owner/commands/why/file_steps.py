@@ -12,12 +12,12 @@ from privhelper.addressing import Address, Network
 from wesher.common.access.policy import allows_all, allows_any, parse_rules
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.options import describe_value
+from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile, list_subnets
 from wesher.common.rpc.protocol import Facts, Guest, Running
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.common.wording.text import Name
 from wesher.owner.commands.why.question import Question
 from wesher.owner.fleet.guests import KnownGuests, ServedGuest, read_settings_in_force, to_guest
@@ -31,7 +31,7 @@ def find_served(entry: GuestEntry, hub: Facts) -> Guest | None:
     return None
 
 
-def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts]) -> Step:
+def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts]) -> Finding:
     """Return the step that says whether the guest `name` is served by its hub, the node that its `entry` names.
 
     `facts` are those of all nodes that have answered.
@@ -56,10 +56,10 @@ def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts])
         return _not_applied(f"{entry.via} does not serve {name}")
     if hub.guest_interface is None or not hub.guest_interface.is_up:
         return _not_applied(f"the guests' interface of {entry.via} is down or incomplete")
-    return good(f"{entry.via} serves {name} at {entry.address}")
+    return ok(f"{entry.via} serves {name} at {entry.address}")
 
 
-def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Step | None:
+def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Finding | None:
     """Return a broken step if the guest has expired, according to its node or, if that doesn't serve it, the file."""
     if served is None:
         if entry.expires_at is not None and has_expired(entry.expires_at, time.time()):
@@ -84,7 +84,7 @@ def find_routed_subnet(node: Running, address: Address) -> Network | None:
     return None
 
 
-def explain_missing_route(file: MeshFile, name: Name, address: Address, advertised: Network | None) -> Step:
+def explain_missing_route(file: MeshFile, name: Name, address: Address, advertised: Network | None) -> Finding:
     """Return the step for a node that doesn't route `address`. Some other node has `advertised` its subnet, if any."""
     if any(address in subnet for subnet in file.select_subnets(name.raw)):
         return _not_applied(f"{name} has no route to {address}")
@@ -93,7 +93,7 @@ def explain_missing_route(file: MeshFile, name: Name, address: Address, advertis
     return broken(Fault.FILE_LACKS_ROUTE(name=name, address=advertised))
 
 
-def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts | None) -> Step:
+def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts | None) -> Finding:
     """Return whether the access rules of the node `name` allow the connection.
 
     The rules in force decide. If the node hasn't reported them in its `facts`, we can only check the file's rules.
@@ -113,11 +113,11 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
         return _explain_denial(reason, fault_in_file)
 
     if rules:
-        return good(f"the rules of {name} open {question.target} to {question.source}")
-    return good(f"{name} has no access rules, so every port is open")
+        return ok(f"the rules of {name} open {question.target} to {question.source}")
+    return ok(f"{name} has no access rules, so every port is open")
 
 
-def _explain_denial(reason: str, fault_in_file: Diagnosis | None) -> Step:
+def _explain_denial(reason: str, fault_in_file: Diagnosis | None) -> Finding:
     """Return the broken step for a node that denies the connection. Blame the file if that denies it too."""
     if fault_in_file:  # applying the file wouldn't help
         return broken(fault_in_file)
@@ -151,15 +151,15 @@ def _find_missing_rule(file: MeshFile, question: Question, name: Name) -> Diagno
     return Fault.FILE_LACKS_RULE(**values)
 
 
-def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Network, address: Address) -> Step:
+def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Network, address: Address) -> Finding:
     """Return whether the guest's node forwards its packets to an `address` in `subnet`."""
     hub = question.entrance.name
     if any(address in network for network in served.reach):
-        return good(f"{hub} forwards the packets of {question.source} to {address}")
+        return ok(f"{hub} forwards the packets of {question.source} to {address}")
     if not any(address in subnet for subnet in file.select_subnets(hub.raw)):  # it was accepted by hand
         return broken(Fault.FILE_LACKS_ROUTE(name=hub, address=subnet))
     return _not_applied(f"{hub} does not forward the packets of {question.source} to {address}")
 
 
-def _not_applied(difference: str) -> Step:
+def _not_applied(difference: str) -> Finding:
     return broken(Fault.NOT_APPLIED(difference=difference))

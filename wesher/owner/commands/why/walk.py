@@ -23,6 +23,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from privhelper.addressing import Address
+from wesher.common.findings import Finding as Step
+from wesher.common.findings import Severity, broken, unknown
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.diagnosis import (
@@ -35,7 +37,6 @@ from wesher.common.rpc.diagnosis import (
 )
 from wesher.common.rpc.protocol import Facts, Member, Running
 from wesher.common.wording.faults import Fault
-from wesher.common.wording.steps import Step, StepState, broken, unknown
 from wesher.common.wording.text import Name, shorten
 from wesher.owner.commands.why import file_steps
 from wesher.owner.commands.why.question import Question, find_advertised_subnet, list_nodes
@@ -54,15 +55,14 @@ class Finding:
 
     node: Name
     step: str
-    state: StepState
+    severity: Severity
     text: str
     fix: str = ""
     is_quoted: bool = False
 
     @classmethod
     def of(cls, node: Name, name: str, step: Step) -> Finding:
-        fix = "" if step.fault is None else step.fault.remedy
-        return cls(node=node, step=name, state=step.state, text=step.text, fix=fix)
+        return cls(node=node, step=name, severity=step.severity, text=step.text, fix=step.fix)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Leg:
 
 def is_connected(findings: Sequence[Finding]) -> bool:
     """Return whether the source itself has made the connection."""
-    return any(finding.step == "connection" and finding.state is StepState.GOOD for finding in findings)
+    return any(finding.step == "connection" and finding.severity is Severity.OK for finding in findings)
 
 
 @dataclass(eq=False)
@@ -117,9 +117,9 @@ class Witnesses:
         findings = []
         for reported in answer.steps[:_MAX_REPORTED_STEPS]:
             text = shorten(reported.text, _MAX_TEXT_CHARS)
-            fix = shorten(reported.fix, _MAX_TEXT_CHARS) if reported.state is StepState.BROKEN else ""
+            fix = shorten(reported.fix, _MAX_TEXT_CHARS) if reported.state == "broken" else ""
             findings.append(
-                Finding(node=name, step=reported.name, state=reported.state, text=text, fix=fix, is_quoted=True)
+                Finding(node=name, step=reported.name, severity=reported.severity, text=text, fix=fix, is_quoted=True)
             )
         return Leg(findings, answer.gateway)
 
@@ -188,7 +188,7 @@ class Walk:
                 yield from self._walk_far_end(far)
             return
 
-        if admission.state is StepState.GOOD:
+        if admission.severity is Severity.OK:
             yield from self._examine_way_to_hub(guest)
 
         # The hub only tests the path. If it also tried to connect, its own access rights would apply, not the guest's.
@@ -266,7 +266,7 @@ class Walk:
         if question.guest is not None:
             yield from self._examine_forwarding(question.guest, far)
         if is_running:
-            yield from self._examine_running_far_end(far, is_allowed=rules.state is StepState.GOOD)
+            yield from self._examine_running_far_end(far, is_allowed=rules.severity is Severity.OK)
 
     def _examine_running_far_end(self, far: Name, *, is_allowed: bool) -> Iterator[Finding]:
         """Yield the last steps, which the node `far` has to test itself.
@@ -348,7 +348,7 @@ class Walk:
 
 def find_culprit(findings: Sequence[Finding]) -> Finding | None:
     """Return the broken step to fix first, if any. A node gives no fix for one that doesn't affect the connection."""
-    broken_steps = [finding for finding in findings if finding.state is StepState.BROKEN]
+    broken_steps = [finding for finding in findings if finding.severity is Severity.PROBLEM]
     for finding in broken_steps:
         if finding.fix:
             return finding
@@ -361,6 +361,6 @@ def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
     if culprit is not None:
         return replace(culprit, step=step)
     for finding in leg.findings:
-        if finding.state is StepState.UNKNOWN:
+        if finding.severity is Severity.UNKNOWN:
             return replace(finding, step=step)
     return replace(leg.findings[0], step=step, text=good_text)

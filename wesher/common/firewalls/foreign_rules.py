@@ -50,6 +50,19 @@ class Rule(NamedTuple):
 Chains = Mapping[str, Sequence[Rule]]
 
 
+class BaseChain(NamedTuple):
+    """A chain that all packets enter at its `hook`, among the `chains` of its table. `program` is the variant of
+    iptables that edits the table, or empty if only nft does."""
+
+    family: str
+    table: str
+    name: str
+    hook: str
+    policy: str
+    chains: Chains
+    program: str
+
+
 class _Condition(NamedTuple):
     key: str
     is_negated: bool
@@ -328,8 +341,8 @@ def _match_connection(key: str, values: Collection[str], packet: Packet) -> _Mat
         return _Match.YES if wants_reply == is_reply else _Match.NO
 
     # Of `ct status`, we only know whether the packet has been redirected.
-    if list(values) == ["dnat"] and not packet.is_redirected:
-        return _Match.NO
+    if list(values) == ["dnat"]:
+        return _Match.YES if packet.is_redirected else _Match.NO
     return _Match.MAYBE
 
 

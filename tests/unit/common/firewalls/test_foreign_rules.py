@@ -6,7 +6,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from wesher.gateway.foreign_rules import Packet, is_dropped, may_be_dropped, parse_nft
+from wesher.common.firewalls.foreign_rules import Packet, is_dropped, may_be_dropped, parse_nft
 
 QUERY = Packet(
     frozenset(["wesher-guests"]),

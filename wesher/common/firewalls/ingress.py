@@ -16,18 +16,19 @@ has no field in which the node could put a sentence.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from enum import Enum, auto
 from typing import Annotated, Final, Literal, NamedTuple
 
 from privhelper.options import AccessRule
 from wesher.common.access.rules import Rules, is_wide_open
 from wesher.common.config.options import NOBODY, join_ports, parse_interface
+from wesher.common.findings import Finding, Severity
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
 from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
 
-Manager = Literal["ufw", "ufw-prepend", "firewalld", "firewalld-source", "iptables", "nft"]
+Opener = Literal["ufw", "ufw-prepend", "firewalld", "firewalld-source", "iptables", "nft"]
+"""The program that opens a chain, and the form of its command."""
 
 Word = Annotated[str, make_pattern_validator(r"[A-Za-z0-9_./-]{1,64}")]
 
@@ -84,7 +85,7 @@ _WORDINGS: Final = {
 class Firewall:
     """One input chain, with the ports that it certainly drops. For iptables, the `family` is the program."""
 
-    manager: Manager
+    manager: Opener
     family: Literal["inet", "ip", "ip6", "iptables", "ip6tables", "iptables-legacy", "ip6tables-legacy"]
     table: Word
     chain: Word
@@ -112,12 +113,6 @@ class Firewall:
         return self.tcp
 
 
-class Severity(Enum):
-    NOTE = auto()
-    WARNING = auto()
-    PROBLEM = auto()
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ingress:
     """The firewalls between one mesh's `interface` and this host's programs. `own_ports` are wesher's."""
@@ -132,8 +127,8 @@ class Ingress:
 
     def judge(
         self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
-    ) -> Iterator[tuple[Severity, str]]:
-        """Yield a severity and a message, with the fix, for traffic that this host's firewalls drop but shouldn't.
+    ) -> Iterator[Finding]:
+        """Yield a finding, whose text includes the fix, for traffic that this host's firewalls drop but shouldn't.
 
         rules          this node's access rules, which say what should get through
         asserted       the mesh file's must-allow assertions, whose ports are checked like those of the rules
@@ -141,18 +136,20 @@ class Ingress:
         is_in_force    whether the node already enforces `rules`; if not, no fix suggests relying on them
         """
         if self.drops_replies:
-            yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
+            yield Finding(
+                Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
+            )
 
         is_filtering = bool(rules)  # a node without rules admits everyone
         host_rules = [rule for rule in (*rules, *asserted) if _opens_this_host(rule)]
         if is_filtering and not host_rules:  # no node is meant to reach this host
             return
         if not self.is_readable:  # the firewalls' rules couldn't be listed
-            yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
+            yield Finding(Severity.WARNING, str(Fault.INGRESS_UNKNOWN()))
 
         rules_in_force = rules if is_in_force else ()
         for diagnosis in self.find_closed_to_guests(rules_in_force):
-            yield Severity.WARNING, str(diagnosis)
+            yield Finding(Severity.WARNING, str(diagnosis))
 
         for firewall in self.firewalls:
             fix = self.explain_opening(firewall, rules_in_force)
@@ -163,7 +160,7 @@ class Ingress:
 
     def _judge_partly_open(
         self, firewall: Firewall, fix: str, host_rules: Rules, *, is_filtering: bool
-    ) -> Iterator[tuple[Severity, str]]:
+    ) -> Iterator[Finding]:
         """Yield a warning if the firewall drops a port that one of the `host_rules` names. Otherwise, yield a note if
         it drops most TCP ports although wesher lets some node reach every port."""
         closed_ports = _find_closed_named_ports(firewall, host_rules)
@@ -171,11 +168,11 @@ class Ingress:
         if closed_ports:
             ports = _describe(closed_ports)
             diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
-            yield Severity.WARNING, str(diagnosis)
+            yield Finding(Severity.WARNING, str(diagnosis))
         elif firewall.drops_most_tcp_ports and allows_every_port:
             ports = self._describe_open_ports(firewall)
             diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
-            yield Severity.NOTE, str(diagnosis)
+            yield Finding(Severity.NOTE, str(diagnosis))
 
     def _find_open_tcp_ports(self, firewall: Firewall) -> Ports:
         """Return the TCP ports that the firewall may let through, other than wesher's own."""
@@ -252,13 +249,13 @@ def _find_closed_named_ports(firewall: Firewall, rules: Rules) -> Ports:
     return intersect_ports(named_ports, firewall.closed_ports)
 
 
-def _report_all_closed(firewall: Firewall, fix: str, *, has_owner: bool, is_gateway: bool) -> tuple[Severity, str]:
+def _report_all_closed(firewall: Firewall, fix: str, *, has_owner: bool, is_gateway: bool) -> Finding:
     """Return the finding for a firewall that drops everything. On a gateway, which has other traffic, it is mild."""
     unless = ""
     if has_owner and not is_gateway:
         unless = "if that is intended, give it the setting allow=none; otherwise, "
     severity = Severity.WARNING if is_gateway else Severity.PROBLEM
-    return severity, str(Fault.INGRESS_CLOSED(unless=unless, firewall=firewall.name, open_ingress=fix))
+    return Finding(severity, str(Fault.INGRESS_CLOSED(unless=unless, firewall=firewall.name, open_ingress=fix)))
 
 
 def _includes(ports: Ports, port: int) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from wesher.gateway.foreign_rules import Rule
+from wesher.common.firewalls.foreign_rules import Rule
 
 HOOK_NAMES: Final = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
