@@ -72,7 +72,7 @@ def follow_phone_page(world: World) -> None:
     server.run(pages.PHONES.find("sudo wesher guest add laptop --exit"))
     install_resolvconf(phone)
     phone.write("/tmp/laptop.conf", server.machine.run_ok("cat", "laptop.conf").encode())
-    phone.run("sh", "-ec", "cd /tmp\n" + pages.PHONES.find("sudo wg-quick up").removeprefix("sudo "))
+    phone.run("sh", "-ec", "cd /tmp\n" + pages.PHONES.find("sudo install -m 600").replace("sudo ", ""))
     world.expect_guest("phone", phone, server)
     world.expect_exit("phone", server)
 
