@@ -65,6 +65,7 @@ class KnownNodes:
             if node.name != own_name and is_valid_peer_name(node.name):
                 last_alive_at = _plausible_time_or_now(node.last_alive_at, now)  # the Go wesher saves no time at all
                 self._nodes[node.name] = replace(node, last_alive_at=last_alive_at)
+        self._merge_unnamed_contacts()
 
     @property
     def nodes(self) -> tuple[SavedNode, ...]:
@@ -113,6 +114,7 @@ class KnownNodes:
             answered_first = sorted(self._nodes.values(), key=lambda node: not node.has_answered)
             self._nodes = {node.name: node for node in answered_first}
 
+        self._merge_unnamed_contacts()
         self._forget_expired(by_name, now, is_connected=self._is_connected(by_name.values()))
 
     def record_addresses(self, working: Mapping[str, Address]) -> None:
@@ -151,6 +153,18 @@ class KnownNodes:
 
     def forget(self, name: str) -> None:
         self._nodes.pop(name, None)
+
+    def _merge_unnamed_contacts(self) -> None:
+        """Drop each contact that `wesher join` has saved under its address, once a member is known to be there. A node
+        that isn't approved yet, as the first one of a new mesh, tells a newcomer no name."""
+        unnamed = {name for name, node in self._nodes.items() if node.is_mere_contact and name == node.gossip_addr}
+        if not unnamed:
+            return
+
+        for node in self.list_except(unnamed):
+            for address in unnamed.intersection((node.gossip_addr, node.proven_addr)):
+                self._nodes.pop(address, None)
+                self._nodes[node.name] = replace(node, proven_addr=node.proven_addr or address)
 
     def _is_storable(self, member: Member) -> bool:
         return member.name != self._own_name and is_valid_peer_name(member.name)

@@ -233,3 +233,23 @@ def test_members_that_have_not_changed_are_neither_updated_nor_forgotten():
     remembered.observe([ME, member("a"), member("b")], TODAY)
     remembered.observe([ME, member("a"), member("b")], TODAY + 9 * HOUR, changed={"b"})
     assert [node.last_alive_at for node in remembered.nodes] == [TODAY, TODAY + 9 * HOUR]
+
+
+def test_a_contact_that_gave_no_name_is_not_remembered_beside_the_member_at_its_address():
+    """It would appear as a failed member once that node is removed."""
+    address = str(a(ALIVE).endpoint.ip)
+    unnamed = SavedNode(address, address, meta=None)
+    elsewhere = SavedNode("203.0.113.9", "203.0.113.9", meta=None)
+    remembered = remembering(unnamed, elsewhere)
+    remembered.observe([ME, a(ALIVE)], TODAY)
+    assert {node.name: node.proven_addr for node in remembered.nodes} == {"a": address, "203.0.113.9": ""}
+
+    assert [node.name for node in remembering(unnamed, remembered.get("a")).nodes] == ["a"]
+
+
+def test_a_contact_that_gave_no_name_is_also_recognized_at_a_translated_address():
+    remembered = remembering(SavedNode("203.0.113.9", "203.0.113.9", meta=None))
+    remembered.observe([ME, a(ALIVE)], TODAY)
+    remembered.record_addresses({"a": IPv4Address("203.0.113.9")})
+    remembered.observe([ME, a(ALIVE)], TODAY)
+    assert {node.name: node.proven_addr for node in remembered.nodes} == {"a": "203.0.113.9"}
