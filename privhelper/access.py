@@ -15,6 +15,7 @@ from privhelper.netlink import CREATE, Change, Netlink, attribute, nested
 INET: Final = b"\1\0\0\0"  # struct nfgenmsg, for the family that covers both IP versions
 DELETE_TABLE: Final = 0xA02
 _ADD_ELEMENTS: Final = 0xA0C
+_GET_ELEMENTS: Final = 0xA0D
 DELETE_ELEMENTS: Final = 0xA0E
 _BATCH_BEGIN: Final = Change(0x10, b"\0\0\0\x0a")  # the body selects the subsystem, nftables
 _BATCH_END: Final = Change(0x11, b"\0\0\0\x0a")
@@ -58,13 +59,14 @@ class AccessSets:
     def withdraw(self, address: Address, *, except_for: Collection[str] = ()) -> None:
         """Remove `address` from the sets, except from those for the patterns `except_for`.
 
-        The same transaction adds it to each set first, because deleting a missing element would fail, and the rollback
-        would take milliseconds.
+        It asks the kernel which sets have the address, because deleting a missing element fails, and the rollback takes
+        milliseconds. Adding it first in the same transaction won't do: a packet that overlaps the commit can find it.
         """
         changes = []
         for pattern in self._sets.keys() - except_for:
             element = self._encode(pattern, address)
-            changes += [Change(_ADD_ELEMENTS, element, CREATE), Change(DELETE_ELEMENTS, element)]
+            if self._netfilter.exists(_GET_ELEMENTS, element):
+                changes.append(Change(DELETE_ELEMENTS, element))
         if changes:
             commit(self._netfilter, changes)
 

@@ -163,6 +163,14 @@ class Netlink:
         except OSError:
             return None
 
+    def exists(self, kind: int, body: bytes) -> bool:
+        """Return whether the kernel has the object that a question names. Raises OSError for any other error."""
+        try:
+            next(self._exchange(kind, body, 0))
+        except FileNotFoundError:
+            return False
+        return True
+
     def dump(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> list[T]:
         """Request a list, such as all routes, and return what `parse` makes of each message. Raises OSError.
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
 import pytest
 
+from privhelper.netlink import connect
 from tests.contract.test_access_table import RULES, Bench, bench
+from tests.lab.namespaces import inside
 from tests.lab.until import bound
+from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 
 __all__ = ["bench"]
 
@@ -37,30 +39,16 @@ def test_withdrawing_takes_only_the_rights_that_are_not_kept(bench: Bench) -> No
     assert bench.arrives("web1", 5432)
 
 
-def test_withdrawing_an_address_that_has_no_rights_affects_no_packet(bench: Bench) -> None:
-    """The helper does that for every new peer. The transaction adds the address before it deletes it, which must
-    neither let a packet of that node in, nor lose one of another."""
-    sets, stranger = bench.start_with(RULES, "web1"), ip_address(bench.locate("other1"))
-    to = bench.locate("db1"), 5432
+def test_withdrawing_an_address_that_has_no_rights_changes_no_set(bench: Bench) -> None:
+    """The helper does that for every new peer."""
+    sets = bench.start_with(RULES, "web1")
+    with inside(bench.host.inside), connect(NETLINK_NETFILTER, NFTABLES_GROUP) as events:
+        sets.withdraw(ip_address(bench.locate("other1")))
+        with pytest.raises(BlockingIOError):
+            events.recv(1, socket.MSG_DONTWAIT)
 
-    def keep_withdrawing() -> None:
-        for _ in range(300):
-            sets.withdraw(stranger)
-
-    with (
-        bench.open(bench.host, socket.SOCK_DGRAM, port=5432) as receiver,
-        bench.open(bench.others, socket.SOCK_DGRAM, bench.locate("web1")) as allowed,
-        bench.open(bench.others, socket.SOCK_DGRAM, str(stranger)) as refused,
-        ThreadPoolExecutor(1) as pool,
-    ):
-        receiver.settimeout(5)
-        withdrawing, is_over = pool.submit(keep_withdrawing), False
-        while not is_over:
-            is_over = withdrawing.done()
-            refused.sendto(b"refused", to)
-            allowed.sendto(b"allowed", to)
-            assert receiver.recv(16) == b"allowed"
-        withdrawing.result()
+        sets.withdraw(ip_address(bench.locate("web1")))
+        assert events.recv(1, socket.MSG_DONTWAIT)
 
 
 @pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)

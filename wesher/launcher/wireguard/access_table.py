@@ -378,10 +378,7 @@ def _list_own_ports(leg: _Leg, pinned: Pinned, cluster_port: int) -> Iterator[by
 
 def _admit(leg: _Leg, overlay: Network, set_name: str, rule: AccessRule) -> Iterator[bytes]:
     """Yield the nftables rules that grant the addresses in a set what the access `rule` allows."""
-    # The helper withdraws an address by adding and deleting it in one transaction. A lookup that overlaps the commit
-    # can find it even if it never was in the set. So the rule looks twice: the second lookup begins after the commit.
-    is_in_set = leg.load_client(overlay) + nft.look_up(set_name)
-    conditions = nft.match_family(overlay) + is_in_set + is_in_set
+    conditions = nft.match_family(overlay) + leg.load_client(overlay) + nft.look_up(set_name)
     if rule.destination is not None:
         conditions += leg.load_server(overlay) + nft.compare_network(rule.destination)
 
