@@ -283,6 +283,8 @@ add_wesher() {
   install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules,redirect-443}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
+  # The pages that messages cite.
+  (cd "$checkout" && cp --parents -t "$usr/share/doc/wesher" docs/*.md docs/{guides,reference}/*.md)
   mkdir -p "$usr/share/man/man1"
   run_python "$checkout/dist/dev/manpages.py" "$usr/share/man/man1"
   gzip -9n "$usr"/share/man/man1/*

@@ -1,4 +1,4 @@
-"""`manpages.py DIRECTORY` writes the manual pages wesher(1) and wesher-privhelper(1). dist/build.sh runs it.
+"""`manpages.py DIRECTORY` writes wesher(1), wesher-owner(1) and wesher-privhelper(1). dist/build.sh runs it.
 
 The texts of options and commands come from the program. This file has the other sections, such as the examples.
 The pages have the date of $SOURCE_DATE_EPOCH.
@@ -18,6 +18,7 @@ import click
 
 from wesher.cli.main import cli
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option, OptionGroup
+from wesher.owner.main import cli as owner_cli
 from wesher.version import VERSION
 
 WESHER = r"""
@@ -104,6 +105,9 @@ The control socket, for root and the agent's group. The commands connect to it.
 .TP
 .I /run/wesher/INTERFACE.public
 What status, members and ip show to every other user.
+.TP
+.I /usr/share/doc/wesher/docs/README.md
+The list of the guides and reference pages.
 .SH NOTES
 These ports must be open on at least one node: 7946 TCP, 7946 UDP and 51820 UDP.
 .PP
@@ -112,6 +116,7 @@ A systemd credential with the name
 has the same effect as
 .BR \-\-cluster\-key\-file .
 .SH SEE ALSO
+.BR wesher\-owner (1),
 .BR wesher\-privhelper (1),
 .BR wg (8),
 .BR systemctl (1)
@@ -163,6 +168,67 @@ The socket on which the helper of the services waits for its agent.
 .SH SEE ALSO
 .BR wesher (1),
 .BR wg (8)
+"""
+
+OWNER = r"""
+.SH NAME
+wesher\-owner \- manage a wesher mesh from one file, over ssh
+.SH SYNOPSIS
+.B wesher\-owner
+.RI [ option ...]
+.I command
+.RI [ argument ...]
+.SH DESCRIPTION
+"""
+
+OWNER_END = r"""
+.SH EXAMPLES
+Make a mesh of two servers on which you can become root:
+.PP
+.nf
+.RS
+wesher\-owner init web1 db1
+.RE
+.fi
+.PP
+After you have edited mesh.toml, see what would change, and then change it:
+.PP
+.nf
+.RS
+wesher\-owner plan
+wesher\-owner apply
+.RE
+.fi
+.SH EXIT STATUS
+0: success. 1: error. 2: wrong usage. 4:
+.BR status ,
+.B plan
+or
+.B why
+has found a problem or something to change. 6: a member without a login differs from the mesh file.
+.SH FILES
+.TP
+.I mesh.toml
+The mesh file, with the nodes, guests, settings and access rules. It has no secrets, so you can keep it in git.
+.TP
+.I ~/.ssh/wesher.d/owner
+Your owner key. Back up the whole directory, because the next files lie beside it.
+.TP
+.I ~/.ssh/wesher.d/owner.signed
+What you have approved and revoked.
+.TP
+.I ~/.ssh/wesher.d/owner.trusted
+The logins, owners and guests that you have reviewed in each mesh file.
+.TP
+.I ~/.ssh/wesher.d/owner.guest\-key.*
+Encrypted copies of the keys by which guests know their nodes.
+.TP
+.I /usr/share/doc/wesher/docs/README.md
+The list of the guides and reference pages.
+.SH SEE ALSO
+.BR wesher (1),
+.BR ssh (1),
+.BR ssh\-keygen (1)
 """
 
 
@@ -242,15 +308,21 @@ def _describe_options(context: click.Context, shared_flags: set[str]) -> Iterato
         yield max(option.opts, key=len), metavar, description
 
 
-def command_rows() -> Iterator[str]:
+def command_rows(group: click.Group) -> Iterator[str]:
     """Yield the paragraphs of each command, and one for each of its own options."""
-    for command in describe_commands():
+    for command in describe_commands(group):
         yield ".TP"
         yield rf"\fB{roff(command.name)}\fR" + "".join(rf" \fI{roff(word)}\fR" for word in command.arguments)
         yield "\n.IP\n".join(map(roff, command.paragraphs))
-        for flag, metavar, text in command.options:
-            value = metavar and rf" \fI{roff(metavar)}\fR"
-            yield from (".RS", ".TP", rf"\fB{roff(flag)}\fR{value}", roff(text), ".RE")
+        if command.options:
+            yield from (".RS", *flag_rows(command), ".RE")
+
+
+def flag_rows(command: CommandHelp) -> Iterator[str]:
+    """Yield a paragraph for each of a command's own options."""
+    for flag, metavar, text in command.options:
+        value = metavar and rf" \fI{roff(metavar)}\fR"
+        yield from (".TP", rf"\fB{roff(flag)}\fR{value}", roff(text))
 
 
 def page(name: str, *parts: Iterable[str]) -> str:
@@ -264,9 +336,17 @@ def pages() -> dict[str, str]:
     """Return the manual pages by file name."""
     variable = "Each option is also an environment variable. If both are given, the command line wins."
     every = [".SH OPTIONS", variable]
+    owner = describe_command("wesher-owner", owner_cli)
     return {
         "wesher.1": page(
-            "wesher", [WESHER, COMMANDS], command_rows(), every, option_rows(DAEMON_OPTIONS), [WESHER_END]
+            "wesher", [WESHER, COMMANDS], command_rows(cli), every, option_rows(DAEMON_OPTIONS), [WESHER_END]
+        ),
+        "wesher-owner.1": page(
+            "wesher-owner",
+            [OWNER, "\n.PP\n".join(map(roff, owner.paragraphs))],
+            [".SH OPTIONS", *flag_rows(owner)],
+            [".SH COMMANDS", *command_rows(owner_cli)],
+            [OWNER_END],
         ),
         "wesher-privhelper.1": page(
             "wesher-privhelper", [PRIVHELPER], every, option_rows((*HELPER_OPTIONS, *LOG_OPTIONS)), [PRIVHELPER_END]

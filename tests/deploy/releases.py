@@ -27,7 +27,7 @@ ROOT: Final = "/opt/wesher"
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.getoutput("uname -m")]
 
 SOURCES: Final = (
-    *("wesher", "privhelper", "pyproject.toml", "LICENSE"),
+    *("wesher", "privhelper", "docs", "pyproject.toml", "LICENSE"),
     *(f"dist/{name}" for name in "build.sh requirements.txt release systemd owner".split()),
     *(f"dist/dev/{name}" for name in "apt.sh debian.sh manpages.py".split()),
 )

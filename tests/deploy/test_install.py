@@ -89,7 +89,8 @@ def test_systemd_accepts_the_installed_units(machine: Machine) -> None:
 
 def test_manual_pages_and_completions_are_in_the_right_directories(installed: Machine, way: Way) -> None:
     """Each shell has its own directory for completions."""
-    for name in ("man/man1/wesher.1.gz", "man/man1/wesher-privhelper.1.gz", "bash-completion/completions/wesher",
+    for name in ("man/man1/wesher.1.gz", "man/man1/wesher-privhelper.1.gz", "man/man1/wesher-owner.1.gz",
+                 "doc/wesher/docs/guides/owner.md", "bash-completion/completions/wesher",
                  "fish/vendor_completions.d/wesher.fish"):  # fmt: skip
         installed.run_ok("test", "-s", f"/usr/share/{name}")
 

@@ -13,16 +13,17 @@ from wesher.common.host.programs import find_program
 from wesher.common.output.messages import CommandError, NotPossibleInContainer
 from wesher.common.service.running_helper import find_helper
 
-_LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave)"
+_LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave in wesher's source)"
 
 _REFUSALS: Final = {
     "gateway": (
-        "this image cannot set up forwarding; run the image `gateway` (docs/reference/containers.md#as-a-gateway)"
+        "this image cannot set up forwarding; run the image `gateway` "
+        "(docs/reference/containers.md#as-a-gateway in wesher's source)"
     ),
     "guest": "a container cannot serve guests; use a node that has wesher installed on its host",
     "join": (
         "a container cannot change its own settings; turn the token into files with `join --files`, then recreate "
-        "wesher's containers with them (docs/guides/containers.md#add-a-node)"
+        "wesher's containers with them (docs/guides/containers.md#add-a-node in wesher's source)"
     ),
     "uninstall": f"a container cannot remove itself; {_LEAVE}",
 }

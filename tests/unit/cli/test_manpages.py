@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option
+from wesher.owner.main import cli as owner_cli
 
 CHECKOUT = Path(__file__).parents[3]
 
@@ -39,11 +40,17 @@ def test_each_option_and_its_variable_are_on_the_page(page: str, options: tuple[
         assert any(line.endswith(f" Variable: {option.env_var}.") for line in lines) is not option.hidden
 
 
+def test_wesher_owner_has_a_page_with_each_command_and_its_options(tmp_path: Path) -> None:
+    text = make_pages(tmp_path)["wesher-owner.1"].replace("\\-", "-")
+    for name in (*owner_cli.commands, "guest add", "--file", "--yes"):
+        assert f"\n\\fB{name}" in text
+
+
 def test_no_group_of_options_is_empty(tmp_path: Path) -> None:
     """The helper has no option in some groups, and these are left out."""
     for text in make_pages(tmp_path).values():
         lines = text.splitlines()
-        assert {".TP"} == {after for line, after in pairwise(lines) if line.startswith(".SS ")}
+        assert {after for line, after in pairwise(lines) if line.startswith(".SS ")} <= {".TP"}
 
 
 def test_no_text_is_read_as_a_command_of_roff(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ def find_other_way() -> str:
     if is_in_container():
         return (
             "this node runs in containers; build the images again from the new sources, and replace the containers "
-            "(docs/guides/containers.md#upgrade-or-leave)"
+            "(docs/guides/containers.md#upgrade-or-leave in wesher's source)"
         )
     if find_release() is None:
         return "this wesher was not installed from a release file; upgrade it with the tool that installed it"

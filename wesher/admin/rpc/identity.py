@@ -176,7 +176,10 @@ def _read_settings(unit: str, file: SettingsFile) -> Settings:
     somewhere that overrides the `file`."""
     service = find_service(unit)
     if service is None:
-        raise CommandError("systemd doesn't run wesher here; see docs/reference/keys.md#host-names-and-copied-disks")
+        raise CommandError(
+            "systemd doesn't run wesher here; see "
+            "/usr/share/doc/wesher/docs/reference/keys.md#host-names-and-copied-disks"
+        )
     refuse_overridden(service, file, parse_changes(("node-name=", "address=")))
     return service.options
 

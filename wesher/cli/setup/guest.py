@@ -298,7 +298,7 @@ def _warn_of_obstacles(link: GuestsLink, unrouted: Sequence[Network]) -> None:
     for network in unrouted:
         messages.warn(
             f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
-            "route here (docs/guides/subnets.md)"
+            "route here (/usr/share/doc/wesher/docs/guides/subnets.md)"
         )
 
 

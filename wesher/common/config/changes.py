@@ -24,16 +24,19 @@ from wesher.common.config.options import (
 )
 from wesher.common.config.start_options import OptionConflict, StartOptions, build_pinned, check_option_conflicts
 
-_NEEDS_DROP_IN: Final = "it needs a drop-in for the service; see docs/reference/services.md"
-_BELONGS_TO_UNITS: Final = "the units decide that; see docs/reference/services.md"
-_IS_KEY: Final = "keys don't belong in the settings; see docs/reference/keys.md"
+_NEEDS_DROP_IN: Final = "it needs a drop-in for the service; see /usr/share/doc/wesher/docs/reference/services.md"
+_BELONGS_TO_UNITS: Final = "the units decide that; see /usr/share/doc/wesher/docs/reference/services.md"
+_IS_KEY: Final = "keys don't belong in the settings; see /usr/share/doc/wesher/docs/reference/keys.md"
 
 _REFUSALS: Final = {
     **dict.fromkeys(("cluster-key", "cluster-key-file"), _IS_KEY),
     **dict.fromkeys(("state-dir", "hosts-file", "no-etc-hosts"), _NEEDS_DROP_IN),
     **dict.fromkeys(("user", "agent-uid", "listen", "helper-socket", "runtime-dir", "key-dir"), _BELONGS_TO_UNITS),
     "init": "every start would create a new mesh; to leave this one, run: sudo wesher leave",
-    "interface": "it renames the node's files, which can't be undone safely; see docs/reference/settings.md",
+    "interface": (
+        "it renames the node's files, which can't be undone safely; see "
+        "/usr/share/doc/wesher/docs/reference/settings.md"
+    ),
     "ip-as-name": "a service doesn't support it; set node-name instead",
 }
 

@@ -222,7 +222,10 @@ def _check_names_are_authenticated(options: StartOptions) -> None:
 
     are_all_unsigned = "" in options.unsigned  # `parse_unsigned` turns `all` into the empty name
     if options.allow and not options.owner:
-        raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/guides/owner.md")
+        raise ValueError(
+            "--allow requires --owner, or any node could take an allowed name; see "
+            "/usr/share/doc/wesher/docs/guides/owner.md"
+        )
     if options.allow and are_all_unsigned:
         raise ValueError(
             "--allow protects nothing with --unsigned all, because any node could take an allowed name; set only one "
@@ -246,7 +249,9 @@ def _check_names_are_authenticated(options: StartOptions) -> None:
 def _check_guests(options: StartOptions) -> None:
     """Raise ValueError if any node other than the one that serves a guest could send from its address."""
     if options.guests and not (options.owner and options.overlay_net.version == 4):
-        raise ValueError("--guests requires --owner and an IPv4 overlay net; see docs/guides/phones.md")
+        raise ValueError(
+            "--guests requires --owner and an IPv4 overlay net; see /usr/share/doc/wesher/docs/guides/phones.md"
+        )
     for guest in options.guests:
         _check_guest(guest, options)
 

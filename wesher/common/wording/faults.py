@@ -49,8 +49,12 @@ _OPEN_UDP_THERE: Final = (
     f"this node {_RETRIES_UDP}, or at once if you [restart]"
 )
 _CHECK_CONTACTS: Final = "check that one of these nodes is running and that neither end blocks TCP port {port}"
-_IF_ONLY_443: Final = " (or ADDRESS:443, if this network allows no other port; see docs/guides/blocked-udp.md)"
-_REDIRECTS: Final = "accepts TCP port {other_port} and redirects it to {port} (docs/guides/blocked-udp.md)"
+_IF_ONLY_443: Final = (
+    " (or ADDRESS:443, if this network allows no other port; see /usr/share/doc/wesher/docs/guides/blocked-udp.md)"
+)
+_REDIRECTS: Final = (
+    "accepts TCP port {other_port} and redirects it to {port} (/usr/share/doc/wesher/docs/guides/blocked-udp.md)"
+)
 _MAKE_WRITABLE: Final = "free up disk space or make the file writable"
 _NO_FIXED_ADDRESS: Final = "[without --advertise-addr --bind-addr --bind-iface]"
 _ENABLE_NAT_TRAVERSAL: Final = (
@@ -58,8 +62,8 @@ _ENABLE_NAT_TRAVERSAL: Final = (
     "replaced"
 )
 _ENLARGE_CONNTRACK: Final = (
-    "docs/guides/access-rules.md shows how to raise the limit for good; until the next boot, run: sudo sysctl -w "
-    "net.netfilter.nf_conntrack_max={entries} net.netfilter.nf_conntrack_buckets={entries}"
+    "/usr/share/doc/wesher/docs/guides/access-rules.md shows how to raise the limit for good; until the next boot, "
+    "run: sudo sysctl -w net.netfilter.nf_conntrack_max={entries} net.netfilter.nf_conntrack_buckets={entries}"
 )
 
 _MAY_HAVE_LEAKED: Final = "so packets for other nodes may have been sent unencrypted until wesher started"
@@ -361,7 +365,8 @@ class Fault(Enum):
         "`sudo wesher members` lists the nodes; a phone, Mac or Windows PC is a guest instead, which "
         "`sudo wesher status` shows on the node that serves it")
     NO_SUBNET = ("{name} is not a node, and no node advertises a subnet that contains it",
-        "to reach it through the mesh, make a node on its network a gateway (docs/guides/subnets.md)")
+        "to reach it through the mesh, make a node on its network a gateway "
+        "(/usr/share/doc/wesher/docs/guides/subnets.md)")
     NO_NODE_THERE = ("{name} is not a member, and nothing is listening on {endpoint}",
         "if it is a Linux host that belongs in the mesh, run `sudo wesher check` there, or install wesher and join it")
     NO_NODE_AT_PORT = ("{name} is not a member, and wesher is not responding on its port {port}",
@@ -380,7 +385,7 @@ class Fault(Enum):
         "packets")
     PORTS_CLOSED = ("the host responds to ping, but {endpoint} is not responding over TCP or UDP",
         "either end may be dropping the packets: if other nodes reach {name}, this host's network may allow only web "
-        "traffic, so use another network or port 443 (docs/guides/blocked-udp.md); otherwise, "
+        "traffic, so use another network or port 443 (/usr/share/doc/wesher/docs/guides/blocked-udp.md); otherwise, "
         f"on {{name}}, open TCP and UDP port {{port}} and UDP port {{wireguard_port}}; {_SHOWS_COMMAND}")
     TCP_CLOSED = ("{endpoint} responds over UDP but not over TCP",
         f"on {{name}}, open TCP port {{port}}; {_SHOWS_COMMAND}")
@@ -559,7 +564,7 @@ class Fault(Enum):
         "restart these containers: {containers}")
     SWARM_PORT_TAKEN = ("Docker Swarm needs port {port} for its overlay networks, but wesher is using it",
         "choose another PORT and open it for TCP and UDP; on every node, log in from outside the mesh and "
-        "[--cluster-port PORT]; then restart Docker (docs/reference/neighbours.md)")
+        "[--cluster-port PORT]; then restart Docker (/usr/share/doc/wesher/docs/reference/neighbours.md)")
     BAD_SETTINGS_FILE = ("no change in the settings file takes effect, because of {mistake}", "then [restart]")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
         "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
@@ -604,11 +609,12 @@ class Fault(Enum):
     NAMESAKE_BY_OPTION = ("the node at {ip} has the same name, {name}",
         "choose another NAME, run `sudo wesher set node-name=NAME`, and try again")
     IN_OTHER_MESH = ("this host is already in another mesh, or has missed a replacement of the cluster key",
-        "if the key was replaced, see docs/reference/keys.md; to leave the old mesh permanently, run this and try "
-        "again: sudo wesher leave --interface {interface}; sudo mv {path} {path}.left")
+        "if the key was replaced, see /usr/share/doc/wesher/docs/reference/keys.md; to leave the old mesh "
+        "permanently, run this and try again: "
+        "sudo wesher leave --interface {interface}; sudo mv {path} {path}.left")
     IN_OTHER_NETWORK = ("this host has no route to {name} at {ip}, the address that the other nodes use",
         "connect this host to the network of {ip} or, instead of joining, make this host reachable through a gateway "
-        "that is on both networks (docs/guides/subnets.md)")
+        "that is on both networks (/usr/share/doc/wesher/docs/guides/subnets.md)")
     ONLY_MEMBER = "this host created the token and is the only node", "use the token on another host"
     # fmt: on
 

@@ -116,7 +116,7 @@ def describe_blocked(interface: str) -> list[str]:
     return [
         "the nodes' overlay addresses stay blocked and their names held, so that nothing is sent to them unencrypted; "
         f"to end that, run: sudo wesher leave --interface {interface} "
-        "(docs/guides/containers.md has the command for containers)"
+        "(docs/guides/containers.md in wesher's source has the command for containers)"
     ]
 
 

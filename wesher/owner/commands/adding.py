@@ -310,7 +310,7 @@ class Adding:
             if not has_joined:
                 raise InContainer(
                     "it runs in containers; start them with a token from `wesher-owner invite`, as described in "
-                    "docs/guides/containers.md#add-a-node, and run this command again"
+                    "docs/guides/containers.md#add-a-node in wesher's source, and run this command again"
                 )
             self._send_settings(host, facts)
             return

@@ -186,7 +186,7 @@ def _include_guests_of_nodes(targets: Targets, inventory: Inventory) -> Targets:
     if stranded:
         terminal.say(
             f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first move them to another node, as "
-            "described in docs/guides/phones.md#when-the-hub-is-gone."
+            "described in docs/guides/phones.md#when-the-hub-is-gone in wesher's source."
         )
     return Targets(targets.node_words, guests=[*targets.guests, *stranded], reviewed=[*targets.reviewed, *stranded])
 

@@ -300,7 +300,10 @@ def _add_guest_findings(report: NodeReport, survey: Survey, down: Set[str]) -> N
 
     guests = name_guests(survey.file.inventory, report.name)
     if report.name in down:
-        problem = f"it is down, which cuts off {guests}; to replace it, see docs/guides/phones.md#when-the-hub-is-gone"
+        problem = (
+            f"it is down, which cuts off {guests}; to replace it, see docs/guides/phones.md#when-the-hub-is-gone in "
+            "wesher's source"
+        )
         return replace(report, problems=[problem, *report.problems])
     if report.state == "no answer":
         return replace(report, problems=[*report.problems, f"if it is down, that cuts off {guests}"])
