@@ -11,11 +11,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped. Check its log: journalctl -u wesher"
       - alert: WesherMemberFailed
-        expr: count by (job, peer) (wesher_peer_state{state="failed"}) > 0
+        expr: count by (job, peer) (wesher_peer_state{state=~"failed|left"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.peer }} has failed. Start it, or remove it from the mesh with: wesher forget NAME"
+          summary: "Node {{ $labels.peer }} has failed or was shut down. Start it, or remove it from the mesh with: wesher forget NAME"
       - alert: WesherTunnelBroken
         # An idle tunnel has no handshakes either, so only alert while packets are being sent.
         expr: time() - wesher_peer_last_handshake_timestamp_seconds > 300 and rate(wesher_peer_sent_bytes_total[5m]) > 0

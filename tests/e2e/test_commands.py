@@ -28,9 +28,10 @@ def states(node: Node) -> dict[str, str]:
     return {member["name"]: member["state"] for member in members}
 
 
+@pytest.mark.cures("STOPPED")
 def test_the_status_check_follows_the_state_of_the_mesh(lab: Lab) -> None:
-    """The exit status is 0 while all members are there, and after a leave. It is 4 after a failure, and 3 without a
-    daemon."""
+    """The exit status is 0 while all members are there or forgotten. It is 4 after a stop or a failure, and 3
+    without a daemon."""
     first = lab.nodes[0]
     daemons = start_mesh(lab.nodes)
     assert (0, []) == check(first)
@@ -42,6 +43,8 @@ def test_the_status_check_follows_the_state_of_the_mesh(lab: Lab) -> None:
     daemons[2].signal(signal.SIGTERM)
     assert daemons[2].wait(10) == 0
     until(lambda: states(first)["node3"] == "left", 5, "node3 has left")
+    until(lambda: [f for f in check(first)[1] if f.startswith("node3 was stopped")], 20, "the check names node3")
+    first.wesher("forget", "node3")
     assert (0, []) == check(first)
 
     daemons[1].signal(signal.SIGKILL)

@@ -84,8 +84,7 @@ def test_a_restarted_node_remembers_which_member_left_and_which_failed(make_lab:
     }
     assert {third.name} == {name for name, entry in found.items() if entry["in_gossip"]}
     assert all(found[node.name]["last_seen_s"] is not None for node in nodes)
-    assert {second.name: "failed"} == states(third)  # it shows gossip and retained tunnels
-    assert status(third)["mesh"]["left"] == 0
+    assert {first.name: "left", second.name: "failed"} == states(third)  # it expects both back
 
 
 def test_the_forget_command_removes_a_failed_member_from_every_node(make_lab: Callable[[int], Lab]) -> None:

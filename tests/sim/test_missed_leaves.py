@@ -26,19 +26,26 @@ def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         made.end()
 
 
-def get_last_state(machine: SimulatedMachine, name: str) -> LastState:
+def get_last_state(machine: SimulatedMachine, name: str) -> LastState | None:
+    """Return None if the node is forgotten."""
     assert machine.agent is not None
     node = machine.agent.core.known_nodes.get(name)
-    assert node is not None
-    return node.last_state
+    return None if node is None else node.last_state
 
 
 @pytest.mark.parametrize(
-    ("event", "has_left"), [("stop", True), ("leave", True), ("forget", True), ("crash", False), ("expire", False)]
+    ("event", "state"),
+    [
+        ("stop", LastState.LEFT),
+        ("leave", None),
+        ("forget", None),
+        ("crash", LastState.FAILED),
+        ("expire", LastState.FAILED),
+    ],
 )
 @pytest.mark.parametrize("is_suspended", [False, True])
 def test_only_a_member_that_nobody_has_taken_out_counts_as_failed(
-    cluster: Cluster, event: str, has_left: bool, is_suspended: bool
+    cluster: Cluster, event: str, state: LastState | None, is_suspended: bool
 ) -> None:
     witness, away, gone = start_mesh(cluster, 3, split=True)
     cluster.run(30)
@@ -68,4 +75,21 @@ def test_only_a_member_that_nobody_has_taken_out_counts_as_failed(
     if not is_suspended:
         away.start()
     cluster.run(away.remaining_pause + CATCH_UP_S)
-    assert (get_last_state(away, gone.name) is LastState.LEFT) == has_left
+    last_state = get_last_state(away, gone.name)
+    assert (LastState.FAILED if last_state is LastState.ALIVE else last_state) is state
+
+
+def test_a_stopped_member_that_was_forgotten_meanwhile_is_no_longer_expected_back(cluster: Cluster) -> None:
+    witness, away, gone = start_mesh(cluster, 3, split=True)
+    cluster.run(30)
+    gone.stop()
+    cluster.run(30)
+    assert get_last_state(away, gone.name) is LastState.LEFT
+
+    away.stop()
+    cluster.run(30)
+    witness.forget(gone.name)
+    cluster.run(AWAY_S)
+    away.start()
+    cluster.run(CATCH_UP_S)
+    assert get_last_state(away, gone.name) is None

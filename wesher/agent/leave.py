@@ -5,8 +5,11 @@
     3   on BYE, the helper takes everything down and reports whether it succeeded
     4   a waiting `wesher leave` gets its answer
 
-Every stop takes these steps, but only `wesher leave` in a mesh without an owner has the others forget this node, which
-releases its name (privhelper/names.py). An owner revokes the node instead.
+Every stop takes these steps, and the others then expect this node back. Only `wesher leave` has them forget it, which
+in a mesh without an owner also releases its name (privhelper/names.py).
+
+With an owner, the last public node isn't forgotten if there are nodes behind NAT. It can't call those, so they have to
+keep looking for it, in case it is set up again.
 
 An agent that detaches only saves its state. The helper keeps the tunnels, and a waiting `wesher leave` fails.
 """
@@ -24,6 +27,7 @@ from wesher.agent.swim.event import Event, LeaveFinished
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import is_hidden
 from wesher.common.wording.faults import CommandRefused, Fault, read_fault
 
 log = logging.getLogger("agent")
@@ -48,12 +52,19 @@ class LeaveCommand:
     async def handle_request(self, _: Mapping[str, Any]) -> dict[str, bool]:
         """Handle `wesher leave`: return once the node has left, or raise CommandRefused."""
         log.info("leaving the mesh, as requested by wesher leave")
-        self._is_for_good = not self._has_owner
+        self._is_for_good = not (self._has_owner and self._is_only_way_in())
         self._signals.request_leave()
         await self._stopped.wait()
         if self._failure is not None:
             raise CommandRefused(self._failure)
         return {"left": True}
+
+    def _is_only_way_in(self) -> bool:
+        """Return whether this is a public node, and all other live members are behind NAT or a firewall."""
+        if self._node.identity.is_hidden:
+            return False
+        others = self._node.get_live_others()
+        return bool(others) and all(is_hidden(member.endpoint.ip, member.meta) for member in others)
 
     async def announce_leave(self) -> None:
         """Announce the leave, and return once gossip has spread it. Raise HelperGone if the helper exits first."""

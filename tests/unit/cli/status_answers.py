@@ -30,6 +30,7 @@ def peer(**changes: object) -> dict[str, Any]:
         "meta_format": "0.3",
         "version": "0.1.0",
         "approved": None,
+        "token": None,
     }
     return values | changes
 

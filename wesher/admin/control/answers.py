@@ -106,6 +106,7 @@ class ListedPeer(KnownMember):
     rtt_ms: float | None
     missed_pings: int
     failed_dials: int
+    token: MemberName | None = None  # the pattern of the token that has admitted it, such as web-*
 
     @property
     def is_carried(self) -> bool:

@@ -1,7 +1,7 @@
 """The rules of `wesher status --check`, which decide from the daemon's status whether the node is degraded.
 
-Neither a setting that the operator chose nor a node that has left counts as a fault. The daemon can't know whether an
-idle tunnel works, so the command tests the tunnels itself (proof.py).
+Neither a setting that the operator chose nor a node that has left for good counts as a fault. The daemon can't know
+whether an idle tunnel works, so the command tests the tunnels itself (proof.py).
 
 An operator will open whatever port a fix names, and the daemon may be compromised. So if our only source for a
 non-default port is the daemon, the fix names the option instead of the number.
@@ -39,6 +39,9 @@ advertise the same address, each fails only for a moment, because it hears of th
 
 MIN_SUSPECTED_S: Final = 3.0
 """A node that has been suspected for this long has probably failed: a live one refutes it within a second."""
+
+MIN_STOPPED_S: Final = 5.0
+"""A node that left this long ago isn't merely restarting, or moving to another address."""
 
 MAX_GAP_S: Final = 30.0
 """Nodes that fail within this time of each other probably have a common cause, such as a network partition."""
@@ -130,6 +133,8 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
 
     for group in _group_by_failure_time(_list_unexplained_failures(status, former_names)):
         yield _describe_failure(group)
+    for peer in _list_stopped(status):
+        yield StatusFault(Fault.STOPPED(name=peer.name, since=_format_since(peer)), about=[peer.name])
 
     for peer in status.peers:
         gossip_fault = _find_gossip_fault(peer)
@@ -210,6 +215,21 @@ def _list_unexplained_failures(status: NodeStatus, former_names: set[Name]) -> l
             return []  # this node is cut off, so every peer looks failed
 
     return [peer for peer in status.peers if peer.state == "failed" and peer.name not in explained_names]
+
+
+def _list_stopped(status: NodeStatus) -> list[ListedPeer]:
+    """Return the peers that were shut down in order, and are expected back. A token's nodes aren't, and neither is a
+    name whose gossip address another node has taken over, as after a new host name."""
+    addresses_in_use = {peer.gossip_addr for peer in status.peers if peer.state in ("alive", "suspect")}
+    addresses_in_use.add(status.node.gossip_addr)
+
+    stopped = []
+    for peer in status.peers:
+        if peer.state != "left" or peer.token is not None or peer.gossip_addr in addresses_in_use:
+            continue
+        if not peer.retained and (peer.since_s is None or peer.since_s >= MIN_STOPPED_S):
+            stopped.append(peer)
+    return stopped
 
 
 def _describe_failure(group: Sequence[ListedPeer]) -> StatusFault:

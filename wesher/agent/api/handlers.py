@@ -35,7 +35,8 @@ from wesher.agent.swim.member import Identity, Member
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.common.config.options import describe_value, is_dns_name, list_shared_contacts
 from wesher.common.host.clock import monotonic, seconds_since_2020
-from wesher.common.metadata.node import has_claim, is_hidden, is_transient
+from wesher.common.metadata.node import has_claim, is_hidden, is_transient, read_overlay_addr
+from wesher.common.state.saved_state import LastState, SavedNode
 from wesher.common.wire.endpoint import Endpoint, is_private
 from wesher.common.wire.messages import NodeState
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S
@@ -276,7 +277,8 @@ class ControlApi:
     async def get_metrics_targets(self, port: int) -> list[dict[str, Any]]:
         """Return this node and its peers as Prometheus targets (http_sd_configs), all at this node's metrics `port`.
 
-        Go nodes, whose metadata lacks an address claim, are omitted, since they have no metrics.
+        A node that has failed or was shut down stays a target until it is forgotten or revoked, so that Prometheus
+        notices its absence. Go nodes, whose metadata lacks an address claim, are omitted, since they have no metrics.
         """
         peers = self._tunnels.peer_sync.active_peers
         addresses = {}
@@ -285,10 +287,31 @@ class ControlApi:
                 addresses[member.name] = peers[member.name].overlay_addr
         addresses[self._node.identity.name] = self._local_node.session.address
 
+        overlay_net = self._local_node.session.pinned.overlay_net
+        taken_addresses = set(addresses.values())
+        for node in self._core.known_nodes.list_except(addresses):
+            address = read_overlay_addr(node.meta)
+            if address is None or address not in overlay_net or address in taken_addresses:
+                continue
+            if self._is_expected_back(node):
+                addresses[node.name] = address
+
         return [
             {"targets": [str(Endpoint(address, port))], "labels": {"instance": name}}
             for name, address in sorted(addresses.items())
         ]
+
+    def _is_expected_back(self, node: SavedNode) -> bool:
+        """Return whether a remembered node is a permanent wesher node that has had a tunnel. The helper blocks the
+        address of such a node, whereas one that it has refused could be any host's."""
+        meta = node.meta or b""
+        if node.last_state is LastState.REVOKED or is_transient(meta) or not has_claim(meta):
+            return False
+        peer_sync = self._tunnels.peer_sync
+        if node.name in peer_sync.active_peers or node.name in peer_sync.names:
+            return True
+        has_hosts_file = bool(self._local_node.session.pinned.hosts_file)  # without one, the helper reports no names
+        return node.has_answered and not has_hosts_file
 
     async def forget_member(self, arguments: Mapping[str, Any]) -> dict[str, str]:
         """Handle `wesher forget NAME`: have the whole mesh forget a member, and return once this node has.

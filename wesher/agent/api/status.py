@@ -2,9 +2,10 @@
 
 These are separate facts, since a member that gossip considers failed may still have a working tunnel. `build_members`
 also lists the members that gossip has dropped, and nodes of which only a certificate is known. Of all those,
-`build_status` keeps only the failed ones.
+`build_status` keeps only the missing ones, which have failed or left. A node leaves at every shutdown, so it is
+expected back until it is forgotten or revoked.
 
-A failed node that joined with an autoscaling token has most likely been terminated, so `build_status` leaves it out
+A missing node that joined with an autoscaling token has most likely been terminated, so `build_status` leaves it out
 unless a subnet depends on it. If it has merely been cut off, its own status says so.
 """
 
@@ -71,6 +72,7 @@ _PEER_FIELDS: Final = (
     "meta_format",
     "version",
     "approved",
+    "token",
 )
 """The fields that a member in `build_members` and a peer in `build_status` have in common."""
 
@@ -141,19 +143,22 @@ def build_status(
 def _select_status_entries(
     members: Iterable[Mapping[str, Any]], subnets: Iterable[Mapping[str, Any]], problems: Iterable[str]
 ) -> list[Mapping[str, Any]]:
-    """Return the `members` that the status shows: those in gossip, and the failed ones that matter.
+    """Return the `members` that the status shows: those in gossip, and the missing ones that matter.
 
-    A failed member matters if it is permanent, or is the gateway of one of the `subnets`. But all failed members are
-    left out while one of this node's `problems` keeps it from even trying to reach them.
+    A missing member matters if it is permanent, or is the gateway of one of the `subnets`. But none does while one of
+    this node's `problems` keeps it from even trying to reach them.
     """
     gateways = {subnet["gateway"] for subnet in subnets}
     is_trying_to_connect = not any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
 
     entries = []
     for entry in members:
+        is_permanent = entry["token"] is None  # a token admits a member only for a while
+        matters = is_trying_to_connect and (is_permanent or entry["name"] in gateways)
         if entry["state"] == "failed":
-            is_permanent = entry["token"] is None  # a token admits a member only for a while
-            is_shown = is_trying_to_connect and (is_permanent or entry["name"] in gateways)
+            is_shown = matters
+        elif entry["state"] == "left":
+            is_shown = matters or entry["in_gossip"]
         else:
             is_shown = entry["in_gossip"]
         if is_shown:

@@ -1,4 +1,4 @@
-"""Learning of the leaves that this node has missed, which it would otherwise report as failures.
+"""Learning of the leaves that this node has missed, without which it would report the wrong nodes as missing.
 
 Gossip forgets a leave after a minute, so a node that was off, asleep or cut off for longer never hears of it. The other
 nodes do remember. For a while after such an absence, this node therefore asks a few of them about each node that it
@@ -33,8 +33,8 @@ MAX_WITNESSES: Final = 3  # the first may have been away too
 
 
 class MissedLeaves:
-    """Asks members whether missing nodes have left. Each leave is recorded in the known nodes, and then `on_left` is
-    called with the name."""
+    """Asks members whether missing nodes have left. A node that has left for good is forgotten. Any other leave is
+    recorded in the known nodes, and then `on_left` is called with the name."""
 
     def __init__(self, core: Core, on_left: Callable[[str], None]) -> None:
         self._core = core
@@ -100,7 +100,7 @@ class MissedLeaves:
         return monotonic() < self._returned_at + CATCH_UP_S
 
     def _find_missing_node(self) -> str | None:
-        """Return a node that seems to have failed, and that no member has been asked about lately."""
+        """Return a node that is missing, and that no member has been asked about lately."""
         self._asked_at = {name: at for name, at in self._asked_at.items() if monotonic() < at + CATCH_UP_S}
         live_names = self._list_live_names()
 
@@ -109,7 +109,7 @@ class MissedLeaves:
                 continue
             if not node.meta or is_transient(node.meta):
                 continue
-            if node.last_state in (LastState.ALIVE, LastState.FAILED):
+            if node.last_state in (LastState.ALIVE, LastState.FAILED, LastState.LEFT):
                 return node.name
         return None
 
@@ -128,9 +128,20 @@ class MissedLeaves:
                 continue
             self._asked_at[name] = monotonic()
 
-            if self._is_news_of_leave(name, read_fault(view.tunnel.refusal)):
-                self._record_leave(name)
+            answer = read_fault(view.tunnel.refusal)
+            if not self._is_news_of_leave(name, answer):
+                continue
+            if name in self._list_live_names():  # it is back by now
                 return
+
+            if answer.fault is Fault.PEER_FORGOTTEN:
+                self._core.node.forget(name, monotonic())
+                self._core.gossip.process_output()
+            else:
+                self._core.known_nodes.record_leave(name)
+                self._core.local_node.save_soon()
+                self._on_left(name)
+            return
 
     def _is_news_of_leave(self, name: str, answer: Diagnosis) -> bool:
         """Return whether a member's `answer` about the node `name` reports a leave that isn't outdated."""
@@ -144,13 +155,6 @@ class MissedLeaves:
             return incarnation >= last_incarnation
         # The incarnation of a member that was alive when this node stopped isn't saved.
         return incarnation > (last_incarnation or node.last_alive_at or 0)
-
-    def _record_leave(self, name: str) -> None:
-        if name in self._list_live_names():  # it is back by now
-            return
-        self._core.known_nodes.record_leave(name)
-        self._core.local_node.save_soon()
-        self._on_left(name)
 
     def _list_live_names(self) -> set[str]:
         return {member.name for member in self._core.node.get_live_others()}

@@ -575,6 +575,7 @@ class Fault(Enum):
     NO_HANDSHAKE = "no recent handshake with {names}", "to see why, run: sudo wesher status --check"
     RENAMED = "{name} failed{since}, and {other} now has its address", f"if the host was renamed, {_FORGET}"
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
+    STOPPED = "{name} was stopped or shut down{since}", f"start it; if it will not come back, {_FORGET}"
     INSTANCE_GONE = ("{name}, which joined with a token, has been terminated or cut off",
         "if it is still running, run `sudo wesher status --check` on it; otherwise there is nothing to clean up")
     FAILED_TOGETHER = ("{names} failed at the same time{since}",

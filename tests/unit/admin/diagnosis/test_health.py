@@ -40,11 +40,12 @@ def find_degraded(answer: dict[str, Any]) -> list[str]:
     [
         status(),
         status(peer()),
-        status(peer(state="left")),
+        status(peer(state="left", token="web-*")),
+        status(peer(state="left", retained=True)),
         status(peer(last_handshake_s=None, tx_bytes=0)),
         status(peer(since_s=9e6, last_handshake_s=9e6, rx_bytes=1, tx_bytes=9)),
         status(peer(missed_pings=4, failed_dials=1)),
-        status(peer(state="left", missed_pings=5, failed_dials=2)),
+        status(peer(state="left", since_s=4.9, missed_pings=5, failed_dials=2)),
         status(health_score=3),
         status(peer(), peer(name="node-c", state="left")),
         status(peer(), peer(name="node-c", gossip_addr="192.0.2.3:7946")),
@@ -56,6 +57,11 @@ def find_degraded(answer: dict[str, Any]) -> list[str]:
 def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
     """Operators switch off a monitoring that gives false alarms."""
     assert find_degraded(answer) == []
+
+
+def test_a_node_that_was_shut_down_in_order_is_reported():
+    expected = Fault.STOPPED(name=Name("node-b"), since=" 60s ago")
+    assert find_degraded(status(peer(state="left"))) == [str(expected)]
 
 
 @pytest.mark.parametrize(

@@ -146,6 +146,7 @@ def test_a_peer_has_the_data_of_gossip_and_of_wireguard():
             "meta_format": "0.2",
             "version": "go 0.2",
             "approved": None,
+            "token": None,
             "endpoint": "192.0.2.200",
             "relay": None,
             "path": "direct",
@@ -369,8 +370,10 @@ def test_a_member_that_failed_long_ago_is_still_shown(last_state):
     assert get_fields(found) == get_fields(status_answers.peer())
 
 
-def test_a_member_that_has_left_is_not_shown_as_missing():
-    assert status(known_nodes=[SavedNode("b", "192.0.2.9", None, TODAY, LastState.LEFT)])["peers"] == []
+def test_a_member_that_has_left_is_still_shown_once_gossip_has_dropped_it():
+    """It leaves at every shutdown, and is expected back."""
+    (peer,) = status(known_nodes=[SavedNode("b", "192.0.2.9", None, TODAY, LastState.LEFT)])["peers"]
+    assert (peer["name"], peer["state"]) == ("b", "left")
 
 
 def test_a_remembered_member_that_is_live_is_shown_as_alive():
