@@ -22,7 +22,7 @@ from tests.lab.owner import Owner, as_argument
 from wesher.admin.control import daemon as control
 from wesher.admin.control.client import post
 from wesher.admin.control.command_answers import AcceptedStatements
-from wesher.cli.setup.join import WAIT_S
+from wesher.admin.joining.first_tunnel import WAIT_S
 from wesher.common.admission.encoding import parse_node_keys
 from wesher.common.admission.token import TokenContact, decode_token, encode_token
 from wesher.common.wire.extensions import SignedStatement

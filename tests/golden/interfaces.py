@@ -26,6 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.admin.control import answers, command_answers
+from wesher.admin.diagnosis.checkup import Checkup
 from wesher.admin.guests.link import GuestTunnel
 from wesher.agent.api.metrics import format_metrics
 from wesher.agent.mesh.peer_selection import make_refusal
@@ -34,7 +35,7 @@ from wesher.cli.options import make_click_option
 from wesher.cli.setup import guest
 from wesher.cli.troubleshooting import check, status, why
 from wesher.common.config.options import HELPER_OPTIONS, LOG_OPTIONS
-from wesher.common.findings import CHECK_LEVELS, STEP_STATES, Finding
+from wesher.common.findings import CHECK_LEVELS, STEP_STATES, Finding, problem, warning
 from wesher.common.wording.faults import Fault
 from wesher.gateway.guests import Guest
 from wesher.owner.main import cli as owner_cli
@@ -155,17 +156,16 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     }
     yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
 
-    host = {"cli.troubleshooting.status.check_health": ([_TEXT], [_TEXT], False)}
+    host = {"admin.diagnosis.checkup.check_health": Checkup([problem(_TEXT)], [warning(_TEXT)])}
     yield "status --check", _run(status.status, host, check=True, watch=False, daemon=MagicMock())
 
     guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),), expires_at=1 << 31)]
     link = {
-        "cli.setup.guest.read_guests": guests,
         "gateway.guests.read_guests": guests,
         "admin.guests.link.lock_file": MagicMock(),
         "admin.guests.link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
-        "cli.troubleshooting.status.read_guests_file": _TEXT,
-        "cli.troubleshooting.status._read_status": None,
+        "admin.guests.listing.read_guests_file": _TEXT,
+        "cli.troubleshooting.status.read_status": None,
         "cli.troubleshooting.status.to_json": {},  # the daemon's part is listed above
     }
     yield "guest list", _run(guest.guest_list, link)

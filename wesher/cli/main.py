@@ -39,6 +39,7 @@ _LATE_IMPORTS: Final = (
     "nacl.bindings",
     "wesher.admin.diagnosis.remedies",
     "wesher.common.dns.contacts",
+    "wesher.common.policy.policy",
     "wesher.common.service.running_helper",
     "wesher.gateway.exits",
     "wesher.launcher.keys",

@@ -21,7 +21,6 @@ from click.shell_completion import CompletionItem
 
 from wesher.common.config.options import (
     DAEMON_OPTIONS,
-    GUESTS_FILE,
     HELPER_OPTIONS,
     OPTIONS_BY_NAME,
     Option,
@@ -74,11 +73,9 @@ def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: s
 
 def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the names of this node's guests, if the user may read their file."""
-    from wesher.gateway.guests import read_guests  # noqa: PLC0415
+    from wesher.admin.guests.listing import list_guest_names  # noqa: PLC0415
 
-    with suppress(OSError, ValueError), open(GUESTS_FILE, encoding="utf-8") as file:
-        return _list_safe_completions((guest.name for guest in read_guests(file.read())), incomplete)
-    return []
+    return _list_safe_completions(list_guest_names(), incomplete)
 
 
 def _read_peer_names(ctx: click.Context, states: Iterable[str]) -> list[str]:

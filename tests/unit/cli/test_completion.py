@@ -109,7 +109,7 @@ def test_the_guests_are_offered_if_this_user_may_read_their_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "guests.conf"
-    monkeypatch.setattr("wesher.cli.options.GUESTS_FILE", str(file))
+    monkeypatch.setattr("wesher.admin.guests.listing.GUESTS_FILE", str(file))
     context, argument = click.Context(click.Command("remove")), click.Argument(["name"])
     assert complete_guest(context, argument, "") == []
     names = ("phone", "tablet", "ph;reboot")

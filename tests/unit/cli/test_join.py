@@ -14,11 +14,11 @@ import pytest
 from tests.lab.owner import Owner
 from tests.unit.cli.saved_state import KEY
 from tests.unit.command_line import Run
-from wesher.admin.joining import containers
+from wesher.admin.joining import containers, join
 from wesher.admin.joining.self_signing import settle_owners
-from wesher.cli.setup import join
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
 
 TOKEN = encode_token(Invitation(KEY, (TokenContact("db1", "192.0.2.1"),), "10.0.0.0/8", 7946, 51820))
@@ -28,7 +28,7 @@ OWNER, SERVER, TOKEN_KEY = (Owner(bytes([seed]) * 32, ip_network("10.0.0.0/8")) 
 @pytest.fixture(autouse=True)
 def _as_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(containers, "AGENT_UID_IN_IMAGES", os.geteuid())
-    monkeypatch.setattr(join.os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
 
 
 @pytest.mark.root
@@ -69,6 +69,7 @@ def test_a_host_that_has_joined_refuses_a_token_if_it_obeys_somebody_else_too(
     ask_daemon: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     service = Mock(interface="wgoverlay", settings_file=str(tmp_path / "settings"))
+    service.unit.options = Settings()
     service.get_option = lambda name: "web-1" if name == "WESHER_NODE_NAME" else ""
     service.find_setting = lambda name, _: f"{OWNER.option},{SERVER.option}" if name == "WESHER_OWNER" else ""
     monkeypatch.setattr(join, "find_service", lambda _: service)

@@ -15,6 +15,7 @@ from ipaddress import ip_address
 from typing import NoReturn, Self
 
 from wesher.admin.control.answers import NodeStatus
+from wesher.admin.joining.errors import JoinError
 from wesher.admin.joining.mesh_view import (
     NOT_WESHER,
     OTHER_KEY,
@@ -83,7 +84,7 @@ class MeshContacts:
 
 
 def _refuse_to_join(fault: Diagnosis) -> NoReturn:
-    raise CommandError(f"nothing was changed, because {fault}")
+    raise JoinError(f"nothing was changed, because {fault.cause}", fault.remedy, fault.fault)
 
 
 def has_held_key(saved: SavedState, key: bytes) -> bool:

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import click
 
 from privhelper.addressing import Network
+from wesher.admin.settings.forwarding import update_forwarding
 from wesher.cli.options import OptionType
 from wesher.cli.terminal import show
 from wesher.common.config.options import OPTIONS_BY_NAME, Route
-from wesher.common.host import clock
-from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S
-from wesher.common.output.messages import UserError
 from wesher.common.service.instance import SETTINGS_FILE
-from wesher.common.service.systemd import has_systemd
-from wesher.gateway import upkeep, watcher
-from wesher.gateway.guests import describe_reach
-from wesher.gateway.rules import Forwarding
-from wesher.gateway.settings import read_forwarding
+from wesher.gateway import watcher
 from wesher.gateway.state import PLAN_FILE
 
 
@@ -68,58 +62,4 @@ def gateway(
         watcher.watch()
         return
 
-    # A typo in one mesh's settings must not leave the other meshes without their rules. So `read_forwarding` collects
-    # such errors in `mistakes`, and the first is raised only after the rules have been applied. A watcher
-    # would never get that far, so it raises them at once.
-    mistakes: list[UserError] = []
-    forwarding = read_forwarding(interface, routes, None if watch else mistakes, forward_from)
-
-    if remove:  # forward nothing: keep the meshes, but without their subnets and without guests
-        overlays_without_subnets = [overlay._replace(subnets=(), forward_from=()) for overlay in forwarding.overlays]
-        forwarding = Forwarding(overlays_without_subnets)
-
-    outcome = upkeep.apply(forwarding)
-    if not mistakes:
-        show("\n".join(_describe_forwarding(forwarding, outcome)))
-
-    if watch:
-        watcher.watch()
-    else:
-        _remind_to_watch_without_systemd(forwarding)
-        upkeep.warn_and_start_services(outcome)
-    if mistakes:
-        raise mistakes[0]
-
-
-def _remind_to_watch_without_systemd(forwarding: Forwarding) -> None:
-    if not has_systemd() and any(overlay.subnets for overlay in forwarding.overlays):
-        show(
-            "this host has no systemd, so keep `sudo wesher gateway --watch` running; without it, the gateway "
-            f"counts as unhealthy after {VERDICT_LIFETIME_S:.0f} s"
-        )
-
-
-def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
-    """Yield the lines that say who can now reach what through this host."""
-    if forwarding.is_empty():
-        yield "nothing is forwarded for other nodes or guests"
-
-    for overlay in forwarding.overlays:
-        reachable = [str(subnet) for subnet in overlay.subnets if subnet != forwarding.guests_net]
-        if reachable:
-            yield f"nodes on {overlay.interface} may reach {', '.join(reachable)}"
-        if overlay.forward_from:
-            yield f"hosts in {', '.join(map(str, overlay.forward_from))} may enter {overlay.interface} as this node"
-        for subnet in overlay.subnets:
-            if subnet == forwarding.guests_net:
-                yield f"nodes on {overlay.interface} may reply to the guests in {subnet}"
-
-    for guest in forwarding.guests:
-        reach = describe_reach(guest, clock.wall()) or "nothing"
-        yield f"guest {guest.name} may reach {reach}"
-
-    if outcome.is_left_on_for_others:
-        yield (
-            "forwarding stays on until the next reboot, because another program may need it; until then, the nftables "
-            "table `wesher` keeps other hosts from using this one as a router"
-        )
+    update_forwarding(show, routes, forward_from, interface, remove=remove, watch=watch)

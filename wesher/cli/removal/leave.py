@@ -8,10 +8,10 @@ from wesher.admin.approvals.reminders import remind_of_own_approval
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import Left
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.guests.listing import read_guests_file
 from wesher.admin.joining.next_boot import NextBoot
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import show
-from wesher.cli.troubleshooting.status import read_guests_file
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import UserError
 from wesher.common.wording.advice import adapt_commands

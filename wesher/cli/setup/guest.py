@@ -12,7 +12,7 @@ import re
 import secrets
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import click
 
@@ -21,13 +21,12 @@ from privhelper.options import AccessRule
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.admin.guests import link as guest_link
+from wesher.admin.guests.listing import list_guests
 from wesher.cli.options import complete_guest, pass_daemon
+from wesher.cli.tables import tabulate_guests
 from wesher.cli.terminal import say, show, show_table
-from wesher.cli.troubleshooting.tables import format_age
-from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import describe_value, parse_overlay_net, parse_port, parse_subnet
-from wesher.common.host import clock
 from wesher.common.host.files import find_output_file
 from wesher.common.output import messages
 from wesher.common.output.guest_app import (
@@ -49,7 +48,6 @@ from wesher.gateway.guests import (
     GuestsLink,
     add_guest,
     choose_address,
-    describe_reach,
     read_claim,
     read_guests,
     read_link,
@@ -399,49 +397,16 @@ def _list_next_steps(guest: Guest, link: GuestsLink, port: int, *, has_picture: 
 def guest_list(*, as_json: bool) -> None:
     """List this node's guests and their last handshakes."""
     with guest_link.lock_file() as text:
-        guests = _parse_file(read_guests, text)
+        guests, problem = list_guests(text)
 
     if as_json:
-        click.echo(json.dumps({"guests": describe_guests(guests)}, indent=2))
+        click.echo(json.dumps({"guests": [guest.to_json() for guest in guests or ()]}, indent=2))
     elif not guests:
         show("this node has no guests")
     else:
         show_table(tabulate_guests(guests))
-        if not guest_link.is_up():
-            messages.warn(guest_link.describe_link_down())
-
-
-def describe_guests(guests: Sequence[Guest]) -> list[dict[str, Any]]:
-    """Return the guests with the state of their tunnels, for JSON. Raises CommandError if `wg` fails."""
-    tunnels = guest_link.read_tunnels()
-    entries = []
-    for guest in guests:
-        tunnel = tunnels.get(guest.public_key, guest_link.GuestTunnel(endpoint=None, last_handshake_s=None))
-        entry = {
-            "name": guest.name,
-            "address": str(guest.address),
-            "reach": [str(network) for network in guest.reach],
-            "names": bool(guest.names),
-            "exit": guest.has_exit,
-            "expires": None if guest.expires_at is None else format_expiry(guest.expires_at),
-            "expired": has_expired(guest.expires_at, clock.wall()),
-            "public_key": guest.public_key,
-            **tunnel._asdict(),
-        }
-        entries.append(entry)
-    return entries
-
-
-def tabulate_guests(guests: Sequence[Guest]) -> list[tuple[str, ...]]:
-    """Return the rows of the guests' table, starting with its headings. Raises CommandError if `wg` fails."""
-    rows: list[tuple[str, ...]] = [("GUEST", "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
-    for guest, entry in zip(guests, describe_guests(guests), strict=True):
-        handshake = format_age(entry["last_handshake_s"])
-        name = f"{guest.name} (expired)" if entry["expired"] else guest.name
-        endpoint = entry["endpoint"] or "-"
-        reach = describe_reach(guest, clock.wall()) or "-"
-        rows.append((name, entry["address"], handshake, endpoint, reach))
-    return rows
+        if problem:
+            messages.warn(problem)
 
 
 @guest.command("remove")

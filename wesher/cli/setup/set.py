@@ -16,6 +16,7 @@ from wesher.admin.diagnosis.host.ingress_rules import judge_planned_ingress
 from wesher.admin.settings.applying import Outcome, apply_plan
 from wesher.admin.settings.container import read_container_settings, require_settings
 from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.forwarding import update_forwarding
 from wesher.admin.settings.planning import (
     SettingsPlan,
     find_own_name,
@@ -27,7 +28,6 @@ from wesher.admin.settings.planning import (
     review,
 )
 from wesher.admin.settings.service import undo_abandoned_trial
-from wesher.cli.daemon.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.cli.terminal import say, show
 from wesher.common.config.changes import (
@@ -258,7 +258,7 @@ def _carry_out(
     if ALLOW in plan.changed:
         _warn_of_host_firewall(plan)
     if outcome.affects_forwarding:
-        update_forwarding()
+        update_forwarding(show)
 
 
 def _review_and_warn(plan: SettingsPlan, may_relay: Callable[[str], bool], *, force: bool) -> None:
@@ -298,8 +298,3 @@ def _describe_changes(plan: SettingsPlan) -> Iterator[str]:
             yield f"{change.option.name}: stays as it is, and {origin} comes from the file"
     if plan.turns_filtering_off:
         yield "this turns filtering off: every node can reach every port"
-
-
-def update_forwarding() -> None:
-    """Run `wesher gateway` in this process, so that the forwarding rules follow the new settings."""
-    click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)

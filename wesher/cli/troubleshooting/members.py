@@ -12,8 +12,8 @@ from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.control.public_answers import PublicMember, PublicView
 from wesher.cli.options import pass_daemon
+from wesher.cli.tables import URGENCY, format_age, format_ranked_table
 from wesher.cli.terminal import render, show_text
-from wesher.cli.troubleshooting.tables import URGENCY, format_age, format_ranked_table
 from wesher.common.parsing.bounded_json import to_json
 from wesher.common.wording.text import (
     Line,

@@ -21,9 +21,9 @@ from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.steps import find_cause, format_steps
 from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_port, try_direct_path
+from wesher.admin.guests.listing import read_guest_list
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
-from wesher.cli.troubleshooting.status import list_served_guests
 from wesher.common.config.guests import GuestAddress, parse_guests, select_guest_nets
 from wesher.common.dns.files import find_own_line
 from wesher.common.findings import STEP_STATES, Finding, Severity
@@ -160,10 +160,10 @@ def _examine_two_nodes(daemon: Daemon, status: NodeStatus, near: Name, far: Name
 def _list_own_guests(status: NodeStatus) -> list[GuestAddress]:
     """Return this node's guests in a network that it advertises."""
     guests = []
-    for entry in list_served_guests():
-        address = ip_address(entry["address"])
+    for entry in read_guest_list().guests or ():
+        address = ip_address(entry.address)
         if isinstance(address, IPv4Address) and any(address in route.subnet for route in status.routes):
-            guests.append(GuestAddress(entry["name"], address))
+            guests.append(GuestAddress(entry.name, address))
     return guests
 
 
@@ -192,7 +192,7 @@ def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> 
         if host.lower() in (guest.name, str(guest.address)):
             return guest
 
-    if any(host in (entry["name"], entry["address"]) for entry in list_served_guests()):
+    if any(host in (entry.name, entry.address) for entry in read_guest_list().guests or ()):
         raise CommandError(f"{Name(host)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
 
     guest_net = _find_guest_net(host, status, guests)

@@ -31,6 +31,7 @@ from wesher.common.parsing.fields import (
 )
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.faults import Fault
 from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import replace_unprintable
 
@@ -68,6 +69,7 @@ Key = Annotated[bytes, parse_public_key]
 Text = Annotated[str, replace_unprintable]
 KnownReason = Annotated[PathReason | None, _read_path_reason]
 RulesText = Annotated[str, _check_rules]
+TokenText = Annotated[str, make_pattern_validator("[!-~]{1,16384}")]
 Variable = Annotated[str, make_pattern_validator("WESHER_[A-Z_]{1,32}")]
 Values = tuple[tuple[Variable, Text], ...]
 Statement = Annotated[SignedStatement, lambda text: SignedStatement.from_bytes(read_base64(text))]
@@ -75,10 +77,21 @@ Statement = Annotated[SignedStatement, lambda text: SignedStatement.from_bytes(r
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refusal:
-    """The answer to any request that has failed."""
+    """The answer to any request that has failed.
+
+    details    the lines that come before `text`, which may refer to them
+    fault      the name of a `Fault`, if the node knows one. A later version may have names that this one lacks
+    cause      `text` without its fix, so that the owner can offer another; empty if there is no `fault`
+    """
 
     text: Text
     is_container: bool = False
+    details: tuple[Text, ...] = ()
+    fault: Annotated[str, make_pattern_validator("[A-Z0-9_]{0,64}")] = ""
+    cause: Text = ""
+
+    def is_about(self, *faults: Fault) -> bool:
+        return any(self.fault == fault.name for fault in faults)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,6 +284,29 @@ class AskMembers:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deliver:
     statements: tuple[Statement, ...]
+
+
+# --- Joining
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Invite:
+    """Make a token, as `wesher invite` does. `at` is this host's public HOST[:PORT], if the token should have it."""
+
+    at: Text = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Token:
+    text: TokenText = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Join:
+    """Join the token's mesh and obey its owners, as `wesher join --owner` does. If the `Done` says `needs_restart`,
+    its warnings are the lines that say how to start the node."""
+
+    token: TokenText = field(repr=False)
 
 
 # --- Settings

@@ -254,6 +254,11 @@ class ConfiguredSettings:
         and that must not make commands fall back to the defaults."""
         return self._settings.get(name)
 
+    def recall_all(self) -> Settings:
+        """Return the options as `get_text` finds them."""
+        published = {name: text for name, text in self._settings.items() if name in OPTIONS_BY_NAME}
+        return Settings(os.environ).with_values(published)
+
     def get_text(self, name: str) -> str:
         """Return an option as text: the last helper's value, or else the environment's, or else the default."""
         published = self.recall(name)

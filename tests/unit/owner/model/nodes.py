@@ -37,6 +37,7 @@ from wesher.admin.guests import link as guest_link
 from wesher.admin.rpc import facts, probes
 from wesher.admin.rpc import guests as guest_requests
 from wesher.admin.settings import clients, container, planning, service, trial
+from wesher.admin.settings.forwarding import update_forwarding
 from wesher.cli.internal import rpc
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config import options
@@ -449,7 +450,7 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         upkeep.apply: _host.forward,
         upkeep.warn_and_start_services: _ignore,
         state.read_plan: lambda: _host.node.forwarding,
-        rpc.update_forwarding: guest_link._update_firewall,
+        update_forwarding: lambda _: guest_link._update_firewall(),
     }
 
 

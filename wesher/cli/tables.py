@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from wesher.admin.guests.listing import ListedGuest
 from wesher.common.wording.text import (
     Colour,
     Line,
@@ -56,3 +57,13 @@ def format_ranked_table(
 def format_age(age_s: float | None) -> str:
     """Return a cell such as `5m ago`, or `-` for None."""
     return "-" if age_s is None else f"{format_duration(age_s)} ago"
+
+
+def tabulate_guests(guests: Iterable[ListedGuest]) -> list[tuple[str, ...]]:
+    """Return the rows of the guests' table, starting with its headings."""
+    rows: list[tuple[str, ...]] = [("GUEST", "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
+    for guest in guests:
+        name = f"{guest.name} (expired)" if guest.expired else guest.name
+        handshake = format_age(guest.last_handshake_s)
+        rows.append((name, guest.address, handshake, guest.endpoint or "-", guest.reach_text or "-"))
+    return rows

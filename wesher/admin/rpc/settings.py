@@ -1,0 +1,123 @@
+"""Plan and apply the settings that the mesh file has for this node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from wesher.admin.rpc.facts import read_own_settings
+from wesher.admin.settings.applying import Outcome, apply_plan
+from wesher.admin.settings.closing import apply_closing, is_closing, review_closing
+from wesher.admin.settings.container import require_settings
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.forwarding import update_forwarding
+from wesher.admin.settings.planning import (
+    SettingsPlan,
+    plan_changes,
+    review,
+    review_first_rules,
+)
+from wesher.admin.settings.service import undo_abandoned_trial
+from wesher.common.config.changes import BY_VARIABLE, Change, add_resets, check_changes, check_value, list_differences
+from wesher.common.host.release import is_in_container
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc import protocol
+from wesher.common.rpc.protocol import Apply, Done, Enrol, GetPlan
+
+
+def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
+    """Return the present value of each setting that the request would change, without applying it."""
+    if is_in_container():
+        variables = read_own_settings(unit).variables
+        values = add_resets(_read_values(request.values))
+        check_changes(variables, values)
+        differences = list_differences(variables, values)
+        return protocol.Plan(present=_list_present_values(differences), digest=None)
+
+    with _lock_settings(unit) as file:
+        plan = plan_changes(unit, file, {}, _read_values(request.values))
+        warnings = _review(plan, request)
+    return protocol.Plan(present=_list_present_values(plan.changes), warnings=warnings, digest=plan.digest)
+
+
+def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
+    return tuple((change.option.env_var, change.old) for change in changes)
+
+
+def apply(unit: str, request: Apply) -> Done:
+    """Apply the plan that the owner has seen. Raises CommandError if the settings have changed since then."""
+    with _lock_settings(unit) as file:
+        plan = plan_changes(unit, file, {}, _read_values(request.values))
+        if plan.digest != request.digest:
+            raise CommandError("its settings have changed since you saw the plan; run the command again")
+        _review(plan, request)
+        if is_closing(plan):
+            return _conclude(plan, apply_closing(unit, file, plan))
+        return _change(unit, file, plan, may_open=request.may_open, force=False)
+
+
+def enrol(unit: str, request: Enrol) -> Done:
+    """Give this host its identity and its settings, even if they cut off a connection.
+
+    A container can't change its settings, so there this raises NotPossibleInContainer unless it has them already.
+    """
+    values = _read_values(request.values)
+    identity_values = _read_values(request.identity)
+    if is_in_container():
+        require_settings(read_own_settings(unit), values | identity_values)
+        return Done()
+
+    with _lock_settings(unit) as file:
+        plan = plan_changes(unit, file, identity_values, values)
+        done = _change(unit, file, plan, may_open=request.may_open, force=True)
+    return Done(warnings=(*done.warnings, *review_first_rules(plan)))
+
+
+def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
+    """Return the warnings about a plan. Raises CommandError if it would cut off a node, or a connection that the
+    request doesn't name in `cut_off`."""
+    if is_closing(plan):
+        return tuple(review_closing(plan, request.cut_off))
+    non_relays = {name.raw for name in request.non_relays}
+    return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
+
+
+def _change(unit: str, file: SettingsFile, plan: SettingsPlan, *, may_open: bool, force: bool) -> Done:
+    """Apply the plan. Raises CommandError if it turns filtering off without `may_open`."""
+    if plan.turns_filtering_off and not may_open:
+        raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
+    return _conclude(plan, apply_plan(unit, file, plan, _ignore, force=force))
+
+
+def _conclude(plan: SettingsPlan, outcome: Outcome) -> Done:
+    """Update the forwarding rules if the applied plan affects them, and return the answer with its warnings."""
+    if outcome.affects_forwarding:
+        update_forwarding(_ignore)
+
+    warnings = list(outcome.warnings)
+    needs_restart = plan.service is None and bool(plan.changed)
+    if needs_restart:  # wesher runs by hand here, and the text says to restart it
+        warnings.append(outcome.text)
+    return Done(warnings=tuple(warnings), needs_restart=needs_restart)
+
+
+def _read_values(values: protocol.Values) -> dict[str, str]:
+    """Return a request's settings by variable. Raises CommandError or ValueError if one is unknown or invalid."""
+    for variable, value in values:
+        if variable not in BY_VARIABLE:
+            raise CommandError(f"this version has no setting {variable}; upgrade it")
+        check_value(BY_VARIABLE[variable], value)
+    return dict(values)
+
+
+@contextmanager
+def _lock_settings(unit: str) -> Iterator[SettingsFile]:
+    """Lock the service's settings file, undo any change whose trial was abandoned, and yield the file."""
+    file = SettingsFile.of_service(unit)
+    with file.locked(on_wait=lambda: None):
+        undo_abandoned_trial(unit, file, _ignore)
+        yield file
+
+
+def _ignore(_note: str) -> None:
+    pass
