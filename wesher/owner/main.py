@@ -23,7 +23,7 @@ from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.output.messages import UserError
 from wesher.owner import terminal
 from wesher.owner.commands import access as auditing
-from wesher.owner.commands import adding, comparison, founding, identity, invitations, removal
+from wesher.owner.commands import adding, approval, comparison, founding, identity, invitations, removal
 from wesher.owner.commands import owners as ownership
 from wesher.owner.commands import run as running
 from wesher.owner.commands import status as reporting
@@ -36,8 +36,10 @@ from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import STOP_SIGNALS
 from wesher.owner.rollout import rollout
+from wesher.owner.rollout.enrolment import Choices
 from wesher.owner.rollout.releases import is_release_file
 from wesher.owner.signing.record import OWNER_KEY_IN_HOME
+from wesher.owner.survey.tokens import Inviter
 from wesher.owner.views.report import page
 from wesher.version import VERSION
 
@@ -177,10 +179,10 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
             # If the shell expands `--release wesher-*.run` to several files, click takes only the first as the option's
             # value, and the others as HOSTS.
             hosts, release_files = _separate_releases(hosts)
-        choices = adding.Choices(
+        choices = Choices(
             releases=(*releases, *release_files),
             installer_from=installer_from,
-            inviter=invitations.Inviter(via, at),
+            inviter=Inviter(via, at),
             may_open=may_open,
             yes=yes,
         )
@@ -401,16 +403,18 @@ def address(project: Project, node: str, address: Address, *, yes: bool) -> None
 
 
 @cli.command()
-@click.argument("files", nargs=-1, required=True, type=click.Path())
+@click.argument("words", nargs=-1, required=True, metavar="[NODES]... FILES...", type=click.Path())
 @click.pass_obj
-def upgrade(project: Project, files: Sequence[str]) -> None:
+def upgrade(project: Project, words: Sequence[str]) -> None:
     """Upgrade one node at a time, with the relays last.
 
     Pass one release file for each architecture and format in your mesh. If the mesh file names a publisher, SHA256SUMS
     and SHA256SUMS.sig must be next to them. Without a publisher, the release files must be outside the mesh file's git
     repository. A node that fails goes back to its previous release, and the run stops.
+
+    To try a release on a few nodes first, name them. The members that are left as they were are listed at the end.
     """
-    upgrading.upgrade(project, files)
+    upgrading.upgrade(project, words)
 
 
 @cli.command(context_settings={"allow_interspersed_args": False})
@@ -436,7 +440,7 @@ def run(project: Project, nodes: str, words: Sequence[str], *, yes: bool) -> Non
 )
 @_pass_choices
 @click.pass_obj
-def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, choices: adding.Choices) -> None:
+def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, choices: Choices) -> None:
     """Start a new mesh, or become the owner of a running one.
 
     This creates your key and the mesh file if you have none. List every node of a running mesh; its tunnels stay up.
@@ -449,7 +453,7 @@ def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, ch
 @click.argument("hosts", nargs=-1, required=True, shell_complete=_complete_node)
 @_pass_choices
 @click.pass_obj
-def add(project: Project, hosts: Sequence[str], choices: adding.Choices) -> None:
+def add(project: Project, hosts: Sequence[str], choices: Choices) -> None:
     """Install wesher on new or rebuilt hosts, join them, and approve them.
 
     Each has its settings, access rules and address from the file before its first tunnel. The key of a node that it
@@ -470,7 +474,7 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
     Its `wesher join` and `wesher status` print the arguments. Take them from the machine itself, or from someone you
     trust to read them out, because anyone with a token can wait under any name.
     """
-    invitations.approve(project, name, fingerprint, address, yes=yes)
+    approval.approve(project, name, fingerprint, address, yes=yes)
 
 
 @cli.command()
@@ -511,13 +515,11 @@ def invite(
     if is_list and (name or prefix or at):
         raise click.UsageError("--list creates no token; leave out the other options")
 
-    inviter = invitations.Inviter(via, at)
+    inviter = Inviter(via, at)
     if is_list:
         invitations.list_tokens(project)
-    elif name:
-        invitations.invite_by_name(project, inviter, name)
     elif prefix is None:
-        invitations.invite(project, inviter)
+        invitations.invite(project, inviter, name)
     else:
         expires_at = expires or 0  # 0 means never
         invitations.invite_machines(project, inviter, prefix, addresses, expires_at, yes=yes)
@@ -532,7 +534,8 @@ def remove(project: Project, names: Sequence[str], *, yes: bool, cut_off: Sequen
     """Retire nodes, guests or a group's devices, and delete their sections.
 
     A node is revoked along with its guests, and stopped if it answers. That takes a login, so use `revoke` for a stolen
-    one. A guest is revoked, and taken out of its groups and the nodes' settings.
+    one. Exits with status 1 if a node answers, but can't be stopped. A guest is revoked, and taken out of its groups
+    and the nodes' settings.
     """
     removal.remove(project, names, cut_off, yes=yes)
 

@@ -13,8 +13,9 @@ from xml.etree.ElementTree import Element
 import pytest
 
 from tests.unit.owner.desk import Desk, Run
-from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
+from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost, make_key
 from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
+from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc.protocol import Facts
 from wesher.owner.fleet.endpoints import Result
 from wesher.owner.local.project import Project
@@ -274,3 +275,45 @@ def test_no_probe_goes_to_a_host_that_is_being_locked_out(office: Office, known_
         checks = check_endpoints(session, inventory, ["hub1"])
     assert checks["hub1"].result is Result.UNCHECKED
     assert office.desk.network.handshakes == []
+
+
+def add_first_guest(desk: Desk, options: str = "") -> Run:
+    desk.append('["*"]\nallow = ["bob-*:443"]')
+    return desk.run(f"guest add bob-phone --via hub1 --public-key {encode_key(make_key())} {options}")
+
+
+@pytest.mark.parametrize("at", [FLOATING, NAME, f"{NAME}:443"])
+@pytest.mark.parametrize("commands", [["init hub1 --at {}"], ["init hub1", "add web1 --at {}"]])
+def test_the_address_from_at_is_the_endpoint_once_ssh_goes_through_the_mesh(
+    desk: Desk, commands: list[str], at: str
+) -> None:
+    hub = desk.add_new_host("hub1")
+    desk.add_new_host("web1", is_hidden=True)
+    for command in commands:
+        desk.succeed(command.format(at))
+    desk.network.addresses = {"hub1": [str(hub.address)], NAME: [FLOATING]}
+    assert f"Endpoint = {at.removesuffix(':443')}:51821" in add_first_guest(desk).out
+
+
+def test_a_rebuilt_node_does_not_inherit_that_address(desk: Desk) -> None:
+    desk.add_new_host("hub1")
+    desk.add_new_host("web1")
+    desk.succeed(f"init hub1 web1 --at {FLOATING}")
+    desk.add_new_host("hub1")
+    desk.succeed("add hub1")
+    done = add_first_guest(desk)
+    assert (done.status, "--endpoint" in done.screen) == (1, True)
+
+
+@pytest.mark.parametrize("endpoint", ["{}", "hub1.mesh"])
+def test_guest_add_refuses_an_endpoint_inside_the_mesh(desk: Desk, endpoint: str) -> None:
+    (hub,) = desk.own("hub1")
+    done = add_first_guest(desk, f"--endpoint {endpoint.format(hub.address)}")
+    assert (done.status, hub.guests, "inside the mesh" in done.screen) == (1, (), True)
+
+
+def test_such_an_endpoint_in_the_file_is_a_failure(office: Office) -> None:
+    office.desk.file.write_text(office.desk.file.read_text().replace(NAME, str(office.hub.address)))
+    office.desk.succeed("trust")
+    assert office.check() == (4, Result.WRONG_ADDRESS)
+    assert office.desk.run("guest config bob-phone").status == 4

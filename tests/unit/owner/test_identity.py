@@ -23,7 +23,7 @@ def answer_with(answer: object) -> Outcome:
 
 
 def log_in_through_mesh(host: FakeHost) -> None:
-    host.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {host.address} 22\n".encode(), "")
+    host.ssh_connection = f"10.70.0.1 4000 {host.address} 22"
 
 
 def test_a_rename_keeps_the_address_and_the_other_nodes_get_the_revocation(desk: Desk) -> None:
@@ -84,6 +84,7 @@ def test_a_login_through_the_mesh_follows_the_node_with_the_same_host_key(desk: 
     log_in_through_mesh(web1)
     desk.succeed("address web1 10.70.0.5")
     assert any({"-oHostName=10.70.0.5", "-oHostKeyAlias=web1"} <= {*words} for words, _ in desk.network.calls)
+    log_in_through_mesh(web1)  # at its new address
     desk.succeed("rename web1 shop1")
     assert '[shop1]\nssh = "shop1"' in desk.file.read_text()
 
@@ -98,7 +99,7 @@ def test_without_an_owner_a_node_cannot_choose_where_its_login_leads(desk: Desk)
         return replace(answer, address=ip_address(address))
 
     web1.lie = lie
-    web1.faults["sh -c echo"] = lambda: Outcome(0, b"10.70.0.1 4000 10.70.0.7 22\n", "")
+    web1.ssh_connection = "10.70.0.1 4000 10.70.0.7 22"
     desk.file.write_text('[web1]\nssh = "10.70.0.7"\n')
     desk.succeed("trust")
     desk.succeed("rename web1 shop1")

@@ -197,7 +197,7 @@ def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
     (db1,) = desk.own("db1")
     refusals = [Outcome(255, b"", "")]
     db1.faults["probe"] = lambda: refusals.pop() if refusals else None
-    db1.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {db1.address} 22\n".encode(), "")
+    db1.ssh_connection = f"10.70.0.1 4000 {db1.address} 22"
     desk.succeed("rename db1 gate1")
 
     words = next(words for words, how in desk.network.calls if how.get("may_ask") and "-oHostName" in words[1])
@@ -290,7 +290,7 @@ def test_a_revocation_does_not_wait_for_a_node_that_refuses_the_login(desk: Desk
 
 def test_polling_does_not_prolong_a_rate_limit(desk: Desk) -> None:
     (db1,) = desk.own("db1")
-    db1.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {db1.address} 22\n".encode(), "")
+    db1.ssh_connection = f"10.70.0.1 4000 {db1.address} 22"
     db1.faults["GetIdentity"] = lambda: REFUSED if "ChangeIdentity" in db1.log else None
     desk.run("rename db1 gate1")
     assert db1.log[db1.log.index("ChangeIdentity") :].count("GetIdentity") == 1

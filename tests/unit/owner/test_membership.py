@@ -16,8 +16,8 @@ from wesher.common.config.options import describe_value
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
-from wesher.owner.commands.adding import explain_failed_join
 from wesher.owner.process import Outcome
+from wesher.owner.rollout.joining import explain_failed_join
 
 RULES = '["@web"]\nmembers = ["web*"]\n["db*"]\nallow = ["@web:5432"]'
 

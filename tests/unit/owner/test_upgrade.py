@@ -105,3 +105,51 @@ def test_a_wrong_file_is_refused_before_any_login(desk: Desk, names: list[str]) 
         desk.run(f"upgrade {' '.join(str(write_release(desk, name)) for name in names)}").status,
         desk.network.log,
     ) == (1, [])
+
+
+@pytest.mark.parametrize(("words", "upgraded"), [("home1", ["home1"]), ("'home*'", ["home1", "home2"])])
+def test_a_canary_upgrades_only_the_named_nodes_and_names_the_rest(
+    desk: Desk, nodes: list[FakeHost], words: str, upgraded: list[str]
+) -> None:
+    nodes[0].need = "arm64.deb"  # which only matters once it is that node's turn
+    done = desk.succeed(f"upgrade {words} {write_release(desk)}")
+    assert desk.network.list_hosts_that_ran("wesher upgrade start") == upgraded
+    assert "relay" in done.out.splitlines()[-1]
+
+
+def test_a_canary_is_still_judged_by_the_nodes_behind_it(desk: Desk, nodes: list[FakeHost]) -> None:
+    relay, home1, _ = nodes
+    relay.faults = {"wesher upgrade start": lambda: home1.lost.add("home2")}
+    assert (desk.run(f"upgrade relay {write_release(desk)}").status, relay.release == NEW) == (1, False)
+    assert desk.network.list_hosts_that_ran("wesher upgrade start") == ["relay"]
+
+
+def test_a_canary_does_not_fail_for_another_node_that_is_off(desk: Desk, nodes: list[FakeHost]) -> None:
+    nodes[2].fall_silent()
+    desk.succeed(f"upgrade home1 {write_release(desk)}")
+
+
+def test_the_members_without_a_login_are_named(desk: Desk) -> None:
+    desk.own("db1")
+    desk.add_member("bob-laptop")
+    desk.add_member("ci-7", token="ci-")
+    assert "bob-laptop, ci-7" in desk.succeed(f"upgrade {write_release(desk)}").out
+
+
+@pytest.mark.parametrize(("words", "hint"), [("db1", "wesher-*.run"), ("db2 {}", "did you mean db1")])
+def test_a_node_is_not_taken_for_a_file(desk: Desk, words: str, hint: str) -> None:
+    desk.own("db1")
+    done = desk.run(f"upgrade {words.format(write_release(desk))}")
+    assert (done.status, desk.network.log, hint in done.screen) == (1, [], True)
+
+
+def test_an_rpm_is_installed_although_rpm_6_demands_a_signature(desk: Desk) -> None:
+    def refuse_unless_waived() -> Outcome | None:
+        if "--nosignature" in web1.log[-1].split():
+            return None
+        return Outcome(1, b"", "package wesher does not verify: no signature\n")
+
+    desk.own("db1")
+    web1 = desk.add_new_host("web1", is_installed=False)
+    web1.faults = {"sh -c uname": lambda: Outcome(0, b"x86_64\n/usr/bin/rpm\n", ""), "sh -ec": refuse_unless_waived}
+    desk.succeed(f"add web1 --release {write_release(desk, f'wesher-{NEW}-amd64.rpm')}")

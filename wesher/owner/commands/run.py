@@ -80,7 +80,7 @@ def _show_outcome(name: str, outcome: Outcome, *, with_name: bool) -> None:
     """Print a node's output, and quote its errors. `with_name` puts the node's name before each line of output."""
     lines = []
     if outcome.output:
-        lines = outcome.output.decode("latin-1").removesuffix("\n").split("\n")
+        lines = outcome.output.decode(errors="replace").removesuffix("\n").split("\n")
 
     if with_name:
         rows = [(f"{name}:", line) for line in lines]

@@ -439,7 +439,7 @@ def _report_node(
     else:
         state = "ok"
 
-    peers = [member for member in node.members if member.is_expected]
+    peers = [member for member in census.list_members(node) if member.is_expected]
     rules = parse_rules(node.allow)
     return NodeReport(
         name=name,

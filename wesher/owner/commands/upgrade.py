@@ -1,277 +1,69 @@
-"""`upgrade`. Each node tries the release, and goes back by itself unless we confirm it
-(wesher/admin/installer/upgrade.py).
-
-The steps don't go through `wesher rpc`, because they must work between any two releases.
-"""
+"""`upgrade`: bring all nodes, or a few as canaries, to a release."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple, NoReturn
+import os
+from collections.abc import Sequence
 
+from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import GetIdentity, Identity, Trying
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.losses import Losses
-from wesher.owner.commands.identity import IDENTITY_TIMEOUT_S
 from wesher.owner.fleet import census
-from wesher.owner.local.project import Project, select_logins
-from wesher.owner.remote.session import Session, read_running, retry
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
-from wesher.owner.rollout.releases import UPLOAD_TIMEOUT_S, Release
-from wesher.owner.rollout.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
-from wesher.owner.terminal import noting
-
-TRIAL_TIMEOUT_S: Final = 360.0
-"""How long a node may take to try a release and to go back."""
-
-MAX_WITNESSES: Final = 3
-"""The unchanged public nodes that test their tunnels around an upgrade, to tell whether a lost node is only asleep."""
-
-_STOPPED: Final = "no further nodes were upgraded"
-
-_PLAN: Final = re.compile(r"skip|(current|(?:amd64|arm64)\.(?:run|deb|rpm)) (public|hidden)")
+from wesher.owner.local.project import Project, list_logins, select_logins
+from wesher.owner.remote.session import read_running
+from wesher.owner.rollout.releases import Release, is_release_file
+from wesher.owner.rollout.upgrades import Upgrade, plan_upgrades
 
 
-class Answer(NamedTuple):
-    """A node's reply to a step of `wesher upgrade`. `remarks` are the lines that it has printed on stderr."""
+def upgrade(project: Project, words: Sequence[str]) -> None:
+    """Upgrade nodes to a release, and name the members that are left as they were.
 
-    text: str
-    remarks: Sequence[str]
-
-
-class UpgradePlan(NamedTuple):
-    """What a node needs in order to run the release.
-
-    `need` is the end of a file's name, as in `amd64.run`. It is `current` if the node has the release already, and ""
-    if it has to be upgraded in another way.
+    The `words` are the release's files, and the nodes to upgrade, which default to all that have a login. Raises
+    CommandError if any of those fails.
     """
-
-    need: str
-    is_public: bool
-
-    @property
-    def is_skipped(self) -> bool:
-        return not self.need
-
-
-def upgrade(project: Project, paths: Sequence[str]) -> None:
-    """Upgrade each node that has a login to the release in these files. Raises CommandError if any of them fails."""
     inventory = project.read_trusted().inventory
+    paths = [word for word in words if _is_path(word, inventory)]
+    chosen = select_logins(inventory, [word for word in words if word not in paths])
+    if not paths:
+        raise CommandError("after the nodes, also name the files of a release, such as wesher-*.run")
     release = Release.read(project, paths, inventory.publisher)
-    logins = select_logins(inventory, ())
 
     with project.open_session() as session:
-        session.log_in(logins)
-        if session.failures:
-            missed = abbreviate_list(list(session.failures))
-            terminal.warn(f"cannot log in as root to {missed}, which will be left out")
+        session.log_in(list_logins(inventory))  # the other nodes test their tunnels
+        missed = [name for name in chosen if name in session.failures]
+        if missed:
+            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
 
-        _await_open_trials(session)
-        plans = session.each("planning", lambda host: _plan(host, release))
-        _Upgrade(session, release, plans).run()
+        plans = plan_upgrades(session, release, chosen)
+        Upgrade(session, release, plans).run(chosen)
 
-        skipped = [name for name, plan in plans.items() if plan.is_skipped]
+        nodes, _ = session.try_each(read_running, session.working)
+        if unlisted := census.list_unlisted(nodes.values(), inventory):
+            terminal.warn(census.describe_unlisted(unlisted))
+
+        skipped = [name for name in chosen if name in plans and plans[name].is_skipped]
         if skipped:
             terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
-        nodes, _ = session.try_each(read_running, session.working)
-        unlisted = census.list_unlisted(nodes.values(), inventory)
-        if unlisted:
-            terminal.warn(census.describe_unlisted(unlisted))
-        session.require(logins, "not all nodes were upgraded")
 
-
-def _take_step(host: Host, *words: str) -> Answer:
-    """Run `wesher upgrade WORDS` on a node, and return its answer. Raises HostError if that fails."""
-    done = host.run_ok(["wesher", "upgrade", *words], timeout_s=TEST_TIMEOUT_S)
-    answers = re.findall(r"(?m)^upgrade (.*)$", done.output.decode("latin-1"))  # after any greeting
-    return Answer(answers[-1] if answers else "", done.error_lines)
-
-
-def _await_stage(host: Host, step: str, stages: Collection[str] = ()) -> Answer:
-    """Repeat the step until the upgrade has ended, or has reached one of the `stages`. Raises HostError on timeout."""
-    awaited = ("done", "failed", *stages)
-
-    def is_awaited(answer: Answer) -> bool:
-        return answer.text in awaited
-
-    answer = retry(TRIAL_TIMEOUT_S, lambda: _take_step(host, step), is_awaited)
-    if not is_awaited(answer):
-        raise HostError("its upgrade does not come to an end")
-    return answer
-
-
-def _await_open_trials(session: Session) -> None:
-    """Wait until no node has an earlier change on trial. Raises CommandError if one still does when time is up.
-
-    A node that tries a release, a name or new settings may restart at any moment, and spoil another's trial.
-    """
-    is_settled = session.each("ending earlier changes", _end_open_trial)
-    busy = [name for name in is_settled if not is_settled[name]]
-    if busy:
-        raise CommandError(f"nothing was upgraded, because an earlier change is still open on {abbreviate_list(busy)}")
-
-
-def _end_open_trial(host: Host) -> bool:
-    """Undo any unfinished upgrade on a node, and wait for any other trial. Return whether it has none left."""
-    with suppress(HostError):  # the plan reports it
-        if _take_step(host, "undo").text == "busy":  # an interrupted run has left it open
-            _await_stage(host, "undo")
-    return retry(IDENTITY_TIMEOUT_S, lambda: not _has_open_trial(host))
-
-
-def _has_open_trial(host: Host) -> bool:
-    try:
-        answer = host.ask_for_any(GetIdentity(), (Identity, Trying))
-    except HostError:  # it can't have a trial, as in a container
-        return False
-    return isinstance(answer, Trying)
-
-
-def _plan(host: Host, release: Release) -> UpgradePlan:
-    """Ask a node what it needs. Raises HostError if its answer is invalid, or names a file that we lack."""
-    answer = _take_step(host, "plan", release.version)
-    plan_match = _PLAN.fullmatch(answer.text)
-    if plan_match is None:
-        raise HostError("its answer is invalid; install the file there yourself")
-
-    need, reachability = plan_match.groups(default="")  # both are empty for `skip`
-    if need not in ("", "current", *release.files):
-        raise HostError(f"it needs wesher-{release.version}-{need}; add that file")
-    terminal.quote(host.name, answer.remarks)
-    return UpgradePlan(need, is_public=reachability == "public")
-
-
-@dataclass(eq=False)
-class _Upgrade:
-    """Upgrades one node at a time, by its plan. `changed` are the nodes whose upgrade has begun."""
-
-    session: Session
-    release: Release
-    plans: Mapping[str, UpgradePlan]
-    changed: list[str] = field(default_factory=list)
-
-    @property
-    def hidden(self) -> list[str]:
-        return [name for name, plan in self.plans.items() if not plan.is_skipped and not plan.is_public]
-
-    @property
-    def public(self) -> list[str]:
-        return [name for name, plan in self.plans.items() if not plan.is_skipped and plan.is_public]
-
-    def run(self) -> None:
-        """Upgrade the nodes behind NAT or a firewall, and then the public ones. One that has gone offline is set aside.
-
-        Raises CommandError as soon as a node fails or breaks a tunnel.
-        """
-        for name in (*self.hidden, *self.public):  # the others may only be reachable through the public ones
-            if self.plans[name].need != "current":
-                watch = TunnelWatch.begin(self.session, self._list_observers(name))
-                if not watch.leave_out_absent([name]):
-                    continue
-                self._upgrade_node(name, watch)
-            terminal.show(f"{name} runs wesher {self.release.version}")
-
-    def _list_dependents(self, name: str) -> list[str]:
-        """Return the nodes whose tunnels may depend on this one. This computer may be the way to all of them."""
-        if self.session.hosts[name].login.is_local:
-            return [other for other in (*self.hidden, *self.public) if other != name]
-        return self.hidden if self.plans[name].is_public else []
-
-    def _list_observers(self, name: str) -> list[str]:
-        """Return the nodes that test their tunnels around this one's upgrade: itself, its dependents, and a few
-        unchanged public nodes."""
-        working = [other for other in self.public if other != name and other not in self.session.failures]
-        witnesses = [other for other in working if other not in self.changed]
-        observers = [name, *self._list_dependents(name), *witnesses[:MAX_WITNESSES]]
-        return list(dict.fromkeys(observers))
-
-    def _upgrade_node(self, name: str, watch: TunnelWatch) -> None:
-        """Have a node try the release. Raises CommandError unless it keeps the release.
-
-        Even a good release fails its trial if a peer happens to go offline just then, as a laptop does when it sleeps.
-        In that case the node tries again, up to MAX_RETRIES times.
-        """
-        self.changed.append(name)
-        for attempt in range(MAX_RETRIES + 1):
-            absent_before = set(watch.absent)
-            answer = self._try_release(name, watch)
-            if answer.text == "done":
-                terminal.quote(name, answer.remarks)
-                return
-
-            # The trial has failed. Testing the tunnels adds any peer that has gone offline to `watch.absent`.
-            losses = watch.await_recovery([name], self.changed)
-            has_peer_gone_offline = watch.absent != absent_before
-            is_bad_luck = has_peer_gone_offline and not losses.may_be_due_to_change
-            if is_bad_luck and attempt < MAX_RETRIES:
-                continue
-
-            terminal.quote(name, answer.remarks)
-            with reporting_losses(losses):
-                raise CommandError(f"the upgrade of {name} has failed, so {_STOPPED}")
-
-    def _try_release(self, name: str, watch: TunnelWatch) -> Answer:
-        """Have a node run the release on trial, and then tell it to keep the release or to undo the upgrade.
-
-        Return the node's last answer, which is "done" or "failed". If the release may have broken a tunnel, we undo the
-        upgrade and raise CommandError instead.
-        """
-        host = self.session.hosts[name]
-        version = self.release.version
-        file_ending = self.plans[name].need  # such as "amd64.run"
-        file = self.release.files[file_ending]
-
-        def start(host: Host) -> None:
-            host.run_ok(["wesher", "upgrade", "start", version], file, UPLOAD_TIMEOUT_S)
-
-        note_if_interrupted = (
-            f"{name} goes back to its previous release by itself, unless it has already completed the upgrade."
-        )
-        with noting(note_if_interrupted):
-            self.session.one(f"sending wesher {version}", start, name, _STOPPED)
-            answer = self._await_step(name, "trying the release", step="wait", until=["ready"])
-            if answer.text != "ready":  # the trial has ended already, with "done" or "failed"
-                return answer
-
-            # The node now runs the release. We only test the tunnels if other nodes depend on this one.
-            has_dependents = bool(self._list_dependents(name))
-            losses = watch.await_recovery([name], self.changed) if has_dependents else Losses()
-            must_undo = losses.may_be_due_to_change
-
-            # Log in afresh, to prove that the release doesn't lock us out.
-            host.connection.close()
-            host.reconnect()
-            if must_undo:
-                answer = self._await_step(name, "going back", step="undo")
-            else:
-                answer = self._await_step(name, "confirming the release", step="keep")
-
-        # The trial has ended, so raise outside the `with`, which would add `note_if_interrupted` to the error.
-        if must_undo:
-            terminal.quote(name, answer.remarks)
-            self._raise_cancellation(name, losses, watch)
-        return answer
-
-    def _await_step(self, name: str, activity: str, step: str, until: Collection[str] = ()) -> Answer:
-        """Run `_await_stage` on a node, while showing the `activity`. Raises CommandError if the node fails."""
-        return self.session.one(activity, lambda host: _await_stage(host, step, stages=until), name, _STOPPED)
-
-    def _raise_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
-        """Raise CommandError with the `losses` during a node's trial, and whether going back has helped."""
-        remaining = watch.await_recovery([name], self.changed)
-        error = CommandError(f"this happened during the trial of {name}, so its upgrade was cancelled, and {_STOPPED}")
-        if remaining.is_empty:
-            error.add_note(
-                "The tunnels are back. If another node was restarting just then, run the same command again."
+        members = census.list_others(nodes.values(), known=session.hosts)
+        outdated = [member.name for member in members if member.state != "left" and member.version != release.version]
+        if outdated:
+            terminal.show(
+                f"These members have no login, so upgrade them on their hosts: {abbreviate_list(outdated, 20)}"
             )
-        else:
-            error.add_note(
-                "That has not brought the tunnels back, so the cause may lie elsewhere; see: wesher-owner status"
-            )
-        with reporting_losses(replace(losses, doubtful=remaining.doubtful)):
-            raise error
+
+        current = [name for name, plan in plans.items() if plan.is_current]
+        waiting = [name for name in session.hosts if name not in chosen and name not in current]
+        if waiting:
+            terminal.show(f"These nodes were not named, and stay as they are: {abbreviate_list(waiting, 20)}")
+        session.require(chosen, "not all nodes were upgraded")
+
+
+def _is_path(word: str, inventory: Inventory) -> bool:
+    """Return whether a word stands for a file, and not for nodes. If it could be either, the nodes win."""
+    if is_release_file(word) or "/" in word:
+        return True
+    is_for_nodes = word in inventory.groups or any(matches([word], name) for name in inventory.nodes)
+    looks_like_file = word.endswith((".run", ".deb", ".rpm")) or os.path.lexists(word)
+    return looks_like_file and not is_for_nodes

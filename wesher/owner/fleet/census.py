@@ -35,12 +35,18 @@ def list_running(facts: Mapping[str, Facts | None]) -> dict[str, Running]:
 
 
 def list_members(node: Running) -> list[Member]:
-    """Return the members that a node really knows. While it waits for its approval, it also lists the contact from its
-    token, but without a key, and that one is left out."""
-    is_waiting = node.owners and node.unsigned != "all" and not node.is_approved
-    if is_waiting:
-        return [member for member in node.members if member.public_key]
-    return list(node.members)
+    """Return the members that a node really knows.
+
+    While it is alone or waits for its approval, it also lists the contacts from its token, which may be named by their
+    addresses. In a mesh with owners, those are the entries without a key.
+    """
+    if not node.owners or node.unsigned == "all":
+        return list(node.members)
+    return [member for member in node.members if member.public_key or (node.is_approved and not _is_contact(member))]
+
+
+def _is_contact(member: Member) -> bool:
+    return member.state == "failed" and member.address is None and member.version is None
 
 
 def chain_members(nodes: Iterable[Running]) -> Iterator[Member]:

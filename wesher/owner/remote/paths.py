@@ -13,12 +13,20 @@ from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address
+from wesher.common.mesh_file.inventory import Inventory
 from wesher.owner.login_path import LoginPath
 
 LOOKUP_TIMEOUT_S: Final = 6.0
 """Long enough for a resolver to try its second server, which it does after five."""
 
 _DISCARD_PORT: Final = 9
+
+
+def is_in_mesh(address: Address, inventory: Inventory) -> bool:
+    """Return whether the address lies in the overlay net, or in a guest-net."""
+    if inventory.net is not None and address in inventory.net:
+        return True
+    return any(address in served.net for served in inventory.guest_nets.values())
 
 
 def observe_path(hostname: str, port: int) -> LoginPath | None:

@@ -11,10 +11,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
+from ipaddress import ip_address
 from typing import Final, TypeVar
 
 from wesher.common.mesh_file.inventory import Login
 from wesher.common.rpc import protocol
+from wesher.common.wire.endpoint import is_private
 from wesher.owner.login_path import LoginPath
 from wesher.owner.process import Outcome, Unresponsive, exchange
 from wesher.owner.remote.connection import LOGIN_TIMEOUT_S, SSH_FAILED, Connection
@@ -198,6 +200,11 @@ class Host:
         configuration = self.route[-1].configuration
         return observe_path(configuration.get("hostname", ""), int(configuration.get("port", 22)))
 
+    def list_paths(self) -> list[LoginPath]:
+        """Return the login's path as this computer sees it, and as the host does. They differ behind a jump host or
+        NAT, and either may be unknown."""
+        return [path for path in (self.observe_path(), self.reported_path) if path]
+
     def run_as_user(
         self,
         words: Sequence[str],
@@ -255,6 +262,15 @@ class Host:
     @property
     def proxy(self) -> str:
         return self.connection.proxy if self.route else ""
+
+    @property
+    def public_address(self) -> str:
+        """The public IP address that ssh connects to directly, or "". A server in a cloud doesn't know that itself."""
+        with suppress(ValueError):  # ssh has a name for the host
+            address = ip_address(self.configuration.get("hostname", ""))
+            if not self.proxy and not is_private(address):
+                return str(address)
+        return ""
 
 
 def _select_node(login: Login, command: str, *arguments: str) -> list[str]:

@@ -30,7 +30,9 @@ _COMPANION: Final = re.compile(r"wesher_owner-.*\.whl|SHA256SUMS.*|wesher-.*-sou
 _MAX_INSTALLER_BYTES: Final = 1 << 27
 
 _ARCHITECTURES: Final = {b"x86_64": "amd64", b"aarch64": "arm64"}
-_MANAGERS: Final = {"deb": ("dpkg", "--install"), "rpm": ("rpm", "--upgrade", "--nodeps")}
+_MANAGERS: Final = {"deb": ("dpkg", "--install"), "rpm": ("rpm", "--upgrade", "--nodeps", "--nosignature")}
+"""The publisher signs a release's checksums, and not the packages, which rpm 6 would by default refuse."""
+
 _INSTALL_PACKAGE: Final = (
     'dir=$(mktemp -d -p /var/tmp); trap "rm -r $dir" EXIT; cat >"$dir/wesher.$0"; "$@" "$dir/wesher.$0"'
 )

@@ -8,6 +8,7 @@ The nodes know this too, but they may be compromised. Each line is one decision:
     revoked KEY
     revoked-guest KEY          no signature goes with this, and the guest's node may have missed it
     replacing KEY KEY          a node that tries a new name or address is going to revoke one of these
+    at HOST[:PORT] KEY         where the user has said, with --at, that other hosts reach this node
 
 The file is append-only, so an interrupted command can't damage it, and lines that don't parse are ignored. The key
 comes last because of a full disk: a truncated key invalidates its line, whereas a truncated name would be another name.
@@ -48,6 +49,13 @@ class OwnerRecord:
     ranges: dict[str, Network] = field(default_factory=dict)  # by the key of a token, including the revoked ones
     replacements: list[tuple[str, str]] = field(default_factory=list)  # an old key and a new one
     revoked_guests: set[str] = field(default_factory=set)
+    contacts: dict[str, str] = field(default_factory=dict)  # the last value of --at, by the node's key
+
+    def find_contact(self, key: str) -> str:
+        """Return the last value of --at for the node with this key, even from before a rename, or else ""."""
+        related_keys = self.find_related_keys(key)
+        contacts = [contact for holder, contact in self.contacts.items() if holder in related_keys]
+        return contacts[-1] if contacts else ""
 
     def find_related_keys(self, key: str) -> set[str]:
         """Return all keys that one node has been given for new names or addresses, including this one."""
@@ -64,6 +72,9 @@ class OwnerRecord:
         """Take note of the decision on one line of the file, or ignore the line if it doesn't parse."""
         if guest := re.fullmatch(f"revoked-guest ({_KEY})", line):
             self.revoked_guests.add(guest[1])
+            return
+        if contact := re.fullmatch(f"at ([!-~]+) ({_KEY})", line):
+            self.contacts[contact[2]] = contact[1]
             return
 
         fields = _LINE.fullmatch(line)

@@ -1,4 +1,4 @@
-"""Test whether devices can connect to a guest-endpoint.
+"""Find a node's guest-endpoint, and test whether devices can connect to it.
 
 The serving node briefly admits a throwaway peer (admin/rpc/probes.py), and this computer shakes hands with each address
 of the endpoint. Comparing addresses instead would misjudge a floating one, and miss a closed port. A permanent key
@@ -14,19 +14,57 @@ from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.common.config.options import Contact
+from wesher.common.admission.encoding import encode_key
+from wesher.common.config.guests import DOMAIN
+from wesher.common.config.options import Contact, is_dns_name, parse_contact
+from wesher.common.mesh_file.guests import DEFAULT_GUEST_PORT
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.rpc.protocol import AdmitProbe, DismissProbe, Done, ProbeAdmission
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import AdmitProbe, DismissProbe, Done, Facts, ProbeAdmission
 from wesher.common.wire.endpoint import is_private
 from wesher.owner import process, terminal
 from wesher.owner.fleet.endpoints import EndpointCheck, Result, name_guests
 from wesher.owner.remote import handshake, paths
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import Host, HostError
+from wesher.owner.signing.record import OwnerRecord
 
 _MAX_ADDRESSES: Final = 4
 """How many addresses of the endpoint are tried, and as many again of the node's login. Even if all are silent, the test
 ends within the probe's lifetime."""
+
+
+def find_endpoint(host: Host, facts: Facts, record: OwnerRecord) -> Contact:
+    """Return where devices can reach a node. Raises CommandError if this computer doesn't know.
+
+    ssh knows where the node is, unless it gets there through a jump host, a private network or the mesh. The user may
+    also have passed the address to --at, which their `record` remembers. Only this computer's word about its own
+    address counts, because another node could send the devices anywhere.
+    """
+    port = facts.guest_interface.port if facts.guest_interface else DEFAULT_GUEST_PORT
+    if host.login.is_local and len(facts.public_addresses) == 1:
+        return Contact(str(facts.public_addresses[0]), port)
+    if host.public_address:
+        return Contact(host.public_address, port)
+
+    hostname = host.configuration.get("hostname", "")
+    if hostname and not host.proxy:
+        ipv4_addresses = [address for address in _resolve(hostname) if address.version == 4]
+        if ipv4_addresses and not is_private(ipv4_addresses[0]):
+            return Contact(hostname if is_dns_name(hostname) else str(ipv4_addresses[0]), port)
+
+    node_key = facts.running.public_key if facts.running else None
+    if node_key and (contact := record.find_contact(encode_key(node_key))):
+        return Contact(parse_contact(contact).host, port)
+    raise CommandError(f"cannot tell where devices reach {host.name}; pass its public address or name to --endpoint")
+
+
+def is_inside_mesh(endpoint: Contact, inventory: Inventory) -> bool:
+    """Return whether an endpoint is an address or a name that a device only reaches once it has its tunnel."""
+    try:
+        return paths.is_in_mesh(ip_address(endpoint.host), inventory)
+    except ValueError:
+        return endpoint.host.lower().removesuffix(".").endswith(f".{DOMAIN}")
 
 
 def verify_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]) -> bool:
@@ -96,6 +134,12 @@ class _EndpointTest:
         We shake hands as a throwaway peer, the probe, which the node admits for the length of the test. Raises
         HostError if the request to admit the probe fails.
         """
+        if is_inside_mesh(self._endpoint, self.inventory):
+            text = (
+                f"the guest-endpoint {self._endpoint} is inside the mesh, which cuts off {self._guests}; change it to "
+                "the node's public address or name, in the mesh file and on each device"
+            )
+            return EndpointCheck(Result.WRONG_ADDRESS, text)
         if self.is_avoided(self._endpoint.host):
             return _leave_unchecked(self._endpoint, "it may lead to a host that is being locked out")
 
@@ -171,13 +215,7 @@ class _EndpointTest:
     def _is_through_mesh(self, address: Address) -> bool:
         """Return whether the address lies in the mesh, or a subnet route or this computer's own exit leads to it."""
         source = paths.find_source_address(address)
-        return self._is_in_mesh(address) or (source is not None and self._is_in_mesh(source))
-
-    def _is_in_mesh(self, address: Address) -> bool:
-        """Return whether the address lies in the overlay net, or in a guest-net."""
-        if self.inventory.net is not None and address in self.inventory.net:
-            return True
-        return any(address in served.net for served in self.inventory.guest_nets.values())
+        return any(paths.is_in_mesh(end, self.inventory) for end in (address, source) if end)
 
     def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
         """Return the result for the endpoint, once `_try_addresses` has sorted each of its `addresses` into

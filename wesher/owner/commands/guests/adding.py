@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import os
 import secrets
-import socket
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -25,7 +23,7 @@ from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import DOMAIN, parse_guests
 from wesher.common.config.options import Contact, is_dns_name
 from wesher.common.host.files import write_file
-from wesher.common.mesh_file.guests import DEFAULT_GUEST_PORT, GuestEntry, GuestNet
+from wesher.common.mesh_file.guests import GuestEntry, GuestNet
 from wesher.common.mesh_file.inventory import Inventory, suggest
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
 from wesher.common.output.guest_app import (
@@ -37,12 +35,10 @@ from wesher.common.output.guest_app import (
 )
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.rpc.protocol import Facts
-from wesher.common.wire.endpoint import is_private
 from wesher.owner import terminal
 from wesher.owner.changes.conflicts import list_key_conflicts, list_routes
 from wesher.owner.changes.hubs import ServingPlan
 from wesher.owner.commands.comparison import list_updates
-from wesher.owner.commands.invitations import find_public_address
 from wesher.owner.fleet import census
 from wesher.owner.fleet.guest_history import GuestHistory
 from wesher.owner.fleet.guest_routes import select_guest_routes
@@ -55,7 +51,7 @@ from wesher.owner.remote.ssh import Host
 from wesher.owner.rollout.guest_keys import GuestKeys
 from wesher.owner.rollout.rollout import Rollout
 from wesher.owner.rollout.signing import require_net
-from wesher.owner.survey.endpoints import verify_endpoints
+from wesher.owner.survey.endpoints import find_endpoint, is_inside_mesh, verify_endpoints
 from wesher.owner.terminal import noting
 from wesher.owner.views.effects import Update, confirm_opening_to_guests, describe_changes
 
@@ -135,8 +131,14 @@ def _add_section(
     served = before.inventory.guest_nets.get(via.name)
     if served is None:
         net = new.net or _choose_net(before, via.name, facts)
-        endpoint = new.endpoint or _find_endpoint(via, facts[via.name])
+        record = project.key.read_record(require_net(before.inventory))
+        endpoint = new.endpoint or find_endpoint(via, facts[via.name], record)
         served = GuestNet(net, endpoint)
+    if is_inside_mesh(served.endpoint, before.inventory):
+        raise CommandError(
+            f"the endpoint {served.endpoint} is inside the mesh, where no device reaches it; use the public address or "
+            f"name of {via.name}"
+        )
 
     entry = GuestEntry(
         via=via.name,
@@ -420,36 +422,6 @@ def _check_is_no_member(name: str, facts: Mapping[str, Facts]) -> None:
     members = census.list_others(census.list_running(facts).values(), ())
     if any(member.name.raw.lower() == name for member in members):
         raise CommandError(f"the mesh has a node called {name}; choose another name")
-
-
-def _find_endpoint(host: Host, facts: Facts) -> Contact:
-    """Return where devices can reach a node, going by its login. Raises CommandError if that doesn't tell.
-
-    ssh knows where the node is, unless it gets there through a jump host or a private network. Only this computer's
-    word about its own address counts, because another node could send the devices anywhere.
-    """
-    address = find_public_address(host) or _find_public_hostname(host)
-    if host.login.is_local and len(facts.public_addresses) == 1:
-        address = str(facts.public_addresses[0])
-    if not address:
-        raise CommandError(
-            f"cannot tell where devices reach {host.name}; pass its public address or name to --endpoint"
-        )
-    port = facts.guest_interface.port if facts.guest_interface else DEFAULT_GUEST_PORT
-    return Contact(address, port)
-
-
-def _find_public_hostname(host: Host) -> str:
-    """Return the name or address to which ssh connects directly, if it resolves to a public IPv4 address, or ""."""
-    hostname = host.configuration.get("hostname", "")
-    if host.proxy or host.login.is_local:
-        return ""
-
-    with suppress(OSError, UnicodeError):
-        address = IPv4Address(socket.gethostbyname(hostname))
-        if not is_private(address):
-            return hostname if is_dns_name(hostname) else str(address)
-    return ""
 
 
 def _choose_net(file: MeshFile, via: str, facts: Mapping[str, Facts]) -> IPv4Network:

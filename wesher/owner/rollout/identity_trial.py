@@ -1,0 +1,85 @@
+"""Have a node try a new name or address (wesher/admin/rpc/identity.py has the node's side).
+
+The node only keeps the change if its tunnels work and we log in to confirm it. If our login runs through the mesh, the
+change breaks it, so we have to look for the node at both of its addresses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import (
+    ChangeIdentity,
+    GetIdentity,
+    Identity,
+    Trying,
+)
+from wesher.owner import terminal
+from wesher.owner.remote.bypass import redirect_to
+from wesher.owner.remote.session import Session, retry
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError, Unreachable
+from wesher.owner.terminal import noting
+
+IDENTITY_TIMEOUT_S: Final = 300.0
+"""How long a node may take to try a new name or address, and to go back."""
+
+_IMPATIENT_SSH_OPTIONS: Final = ("-oServerAliveCountMax=3", "-oServerAliveInterval=3", "-oConnectTimeout=8")
+
+
+def await_identity(host: Host) -> Identity:
+    """Return the node's identity, once it has kept or undone any change that it is trying. Raises HostError if that
+    takes too long."""
+    ask = partial(host.ask_for_any, GetIdentity(), (Identity, Trying))
+    answer = ask()
+    if isinstance(answer, Trying):
+        answer = retry(IDENTITY_TIMEOUT_S, ask, is_good=lambda answer: isinstance(answer, Identity))
+    if not isinstance(answer, Identity):
+        raise HostError("it is busy with another change")
+    return answer
+
+
+def is_through_mesh(host: Host, identity: Identity) -> bool:
+    """Return whether our login arrives at the node's overlay address."""
+    return host.reported_path is not None and host.reported_path.target == identity.address
+
+
+def try_identity(session: Session, host: Host, before: Identity, request: ChangeIdentity) -> Identity:
+    """Start the change, and return the node's identity once it has kept or undone it. Raises CommandError if the node
+    stops answering."""
+    session.disconnect(keep=host.route)  # the other connections may not outlast the change
+    trial = session.one(
+        "starting the change", lambda host: host.ask(request, Trying, TEST_TIMEOUT_S), host.name, "stopped"
+    )
+
+    confirm = partial(host.ask_for_any, GetIdentity(confirms=True), (Identity, Trying))
+    addresses = [request.address or trial.address or before.address, before.address]  # if it is kept, and if undone
+
+    def confirm_through_mesh() -> object:
+        """Log in at one of the two addresses, since the node's names come and go. The next call tries the other."""
+        host.connection.overrides = (*redirect_to(addresses[0], host.configuration), *_IMPATIENT_SSH_OPTIONS)
+        host.reconnect()
+        try:
+            return confirm()
+        except Unreachable:
+            host.connection.close()
+            addresses.reverse()
+            raise
+
+    poll: Callable[[], object] = confirm
+    if is_through_mesh(host, before):
+        host.connection.close()
+        poll = confirm_through_mesh
+
+    activity = "restarting; it goes back by itself unless its tunnels work and this computer can log in"
+    with noting(f"Unless it has heard from this computer, {host.name} goes back. In two minutes, run this again."):
+        try:
+            with terminal.step(host.name, activity, may_ask=host.needs_terminal):
+                answer = retry(IDENTITY_TIMEOUT_S, poll, is_good=lambda answer: isinstance(answer, Identity))
+            if isinstance(answer, Identity):
+                return answer
+        except HostError as error:
+            session.failures[host.name] = error
+        raise CommandError(f"{host.name} does not answer")

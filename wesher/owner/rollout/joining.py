@@ -1,0 +1,173 @@
+"""The steps on one host that is joining the mesh: it gets its settings, joins, and is checked before its approval."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from privhelper.addressing import Address, is_derived
+from wesher.common.admission.token import Invitation, encode_token
+from wesher.common.config.options import describe_value
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Running
+from wesher.owner import terminal
+from wesher.owner.remote.session import check_name, read_running, require_running, retry
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer
+from wesher.owner.rollout.signing import require_net
+from wesher.owner.survey.hosts import START_TIMEOUT_S, await_start
+
+
+@dataclass(frozen=True, slots=True)
+class Joining:
+    """What the new hosts are set up with. The methods act on one host, and raise HostError."""
+
+    file: MeshFile
+    addresses: Mapping[str, Address]  # of the new hosts
+    may_open: Collection[str]  # the hosts that may join without access rules
+    at: str  # the value of --at
+
+    def start_mesh(self, host: Host) -> Running:
+        """Give the first host its settings, start wesher there, and return its state."""
+        facts = host.ask(GetFacts(), Facts)
+        self._send_settings(host, facts)
+        if facts.running is None:
+            host.run_ok(["systemctl", "enable", "--now", host.login.unit])
+        return retry(START_TIMEOUT_S, lambda: read_running(host))
+
+    def join(self, host: Host, invitation: Invitation) -> None:
+        """Give a host its settings, and have it join the mesh. Raises HostError if that fails."""
+        facts = host.ask(GetFacts(), Facts)
+
+        # A container joins by itself when it is started with a token, so it only needs its settings.
+        if facts.is_container:
+            has_joined = facts.running is not None and bool(facts.running.owners)
+            if not has_joined:
+                raise InContainer(
+                    "it runs in containers; start them with a token from `wesher-owner invite`, as described in "
+                    "docs/guides/containers.md#add-a-node in wesher's source, and run this command again"
+                )
+            self._send_settings(host, facts)
+            return
+
+        # A host that is certainly in no mesh gets its settings first, and then joins.
+        node = facts.running
+        runs_alone = node is not None and not node.owners and not node.members
+        if not facts.is_member or runs_alone:
+            self._send_settings(host, facts)
+            self._run_join(host, invitation)
+            return
+
+        # Any other host joins first. If it is in another mesh, `wesher join` refuses before a setting has changed.
+        facts_after_join = self._run_join(host, invitation)
+        if require_running(facts_after_join).is_approved:
+            # It is a node of our mesh already. Fail if it has another name, because `_send_settings` would rename it.
+            check_name(host, facts_after_join)
+        self._send_settings(host, facts_after_join)
+
+    def _run_join(self, host: Host, invitation: Invitation) -> Facts:
+        """Run `wesher join`, and return the host's new facts. Raises HostError unless wesher then runs."""
+        settings = self.file.select(host.name)
+        if settings.has("hosts-suffix"):
+            invitation = replace(invitation, hosts_suffix=settings.get_explicit("hosts-suffix"))
+        token = encode_token(invitation)
+        command = ["wesher", "join", f"--owner={describe_value(invitation.owners)}"]
+        outcome = host.run(command, token.encode(), CHANGE_TIMEOUT_S)
+
+        lacks_only_approval = "revoked the token that admitted" in outcome.errors
+        if outcome.status and not lacks_only_approval:
+            raise HostError(*explain_failed_join(outcome.error_lines, self.at))
+
+        facts = host.ask(GetFacts(), Facts)
+        if facts.running is None:  # without systemd, `join` says how to start it
+            raise HostError(
+                *outcome.output.decode(errors="replace").splitlines(), "once wesher runs, repeat this command"
+            )
+        return facts
+
+    def _send_settings(self, host: Host, facts: Facts) -> None:
+        """Send a host its settings from the file, and its identity: its owners, overlay net, address and name."""
+        name = host.name
+        net = require_net(self.file.inventory)
+        address = self.addresses[name]
+
+        # The address is left empty if it is the one that the node derives from its name anyway.
+        identity = {
+            "WESHER_OWNER": describe_value(self.file.inventory.owner_keys),
+            "WESHER_OVERLAY_NET": str(net),
+            "WESHER_ADDRESS": "" if is_derived(net, name.encode(), address) else str(address),
+        }
+        admits_any_unapproved_node = Settings(dict(facts.settings)).get_explicit("unsigned") == "all"
+        if admits_any_unapproved_node:
+            identity["WESHER_UNSIGNED"] = ""
+        if facts.name.raw != name:
+            identity["WESHER_NODE_NAME"] = name
+
+        request = Enrol(
+            values=tuple(self.file.select(name).items()),
+            identity=tuple(identity.items()),
+            may_open=name in self.may_open,
+        )
+        answer = host.ask(request, Done, CHANGE_TIMEOUT_S)
+        terminal.quote(name, answer.warnings)
+
+    def check(self, host: Host) -> Facts:
+        """Return a node's facts. Raises HostError unless the node is ready to be approved.
+
+        It must run with the file's name, owners and overlay net, and without `unsigned=all`. If it is a new
+        host, it must also run with the file's access rules.
+        """
+        inventory = self.file.inventory
+        facts = check_name(host, await_start(host))
+        node = require_running(facts)
+
+        owners = describe_value(inventory.owner_keys)
+        are_owners_configured = Settings(dict(facts.settings)).get_explicit("owner") == owners
+        if are_owners_configured and not node.owners:  # it was started by hand, so nothing has restarted it
+            raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
+
+        has_our_owners = bool(node.owners) and set(node.owners).issubset(inventory.owner_keys)
+        has_keys = node.public_key is not None and node.gossip_key is not None  # an approval lists both
+        can_be_approved = has_our_owners and has_keys
+        if not can_be_approved:
+            raise HostError(
+                f"its owners are not those in the file; run this there: sudo wesher set --force owner={owners}"
+            )
+
+        if node.net != inventory.net:
+            raise HostError(f"its overlay net is {node.net}, and the file's is {inventory.net}")
+        if node.unsigned == "all":
+            raise HostError("it admits anyone with the cluster key; run this there: sudo wesher set --force unsigned=")
+
+        policy = self.file.select_policy(host.name)
+        is_new = host.name in self.addresses
+        if is_new and policy.is_filtering and policy.rules != Policy.parse(node.allow).rules:
+            raise HostError("it does not run with its access rules yet; restart wesher there, and repeat this command")
+        return facts
+
+
+def explain_failed_join(errors: Iterable[str], at: str) -> Iterator[str]:
+    """Yield the `errors` of `wesher join`. It advises a new token if it can't reach a node, but our user has never
+    handled one, so that fix is replaced. `at` is the value of --at."""
+    for line in errors:
+        cause, _, advice = line.partition("); ")
+        fix = _find_join_fix(cause, at)
+        if fix and "token" in advice:
+            yield f"{cause})"
+            yield fix
+        else:
+            yield line
+
+
+def _find_join_fix(cause: str, at: str) -> str | None:
+    """Return our own fix if the `cause` of a failed join is that no node could be reached."""
+    if "no node responded (" in cause:
+        opening = "if --at is right," if at else "if the node has another, public address, pass it to --at; otherwise"
+        return (
+            f"{opening} check the firewalls at both ends. To see which ports to open, run this on that node: "
+            "sudo wesher check"
+        )
+    if "route to any node" in cause:
+        return "pass --at with an address of a node that this host has a route to"
+    return None

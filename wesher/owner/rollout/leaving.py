@@ -1,0 +1,178 @@
+"""Stop wesher on the nodes that `remove` retires.
+
+The revocation is the one step that must happen, so a node is normally stopped afterwards. But the revocation would end
+a login that runs through the mesh, so such a node is stopped just before. `wesher leave` ends that login too, and then
+finishes unheard, which is why other nodes have to confirm that it has left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from typing import Final
+
+from wesher.common.mesh_file.inventory import Inventory, Login
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts, Running
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.local.project import list_logins
+from wesher.owner.remote.paths import is_in_mesh
+from wesher.owner.remote.session import Session, check_mesh, read_facts, read_running, retry
+from wesher.owner.remote.ssh import Host, NotInstalled, Unreachable
+
+_LEAVE_TIMEOUT_S: Final = 30.0
+_UNHEARD_TIMEOUT_S: Final = 10.0  # for an answer that is unlikely to come
+_MAX_WITNESSES: Final = 3
+
+
+class Fate(Enum):
+    """What has become of wesher on a removed node's host."""
+
+    STOPPED = auto()
+    LEFT_UNHEARD = auto()  # other nodes have seen it leave
+    GONE_ALREADY = auto()
+    UNREACHED = auto()  # it has no login, or ssh got nowhere, as with a machine that no longer exists
+    FAILED = auto()  # the host has answered, but wesher may still run there
+
+
+@dataclass(eq=False)
+class Departure:
+    """Takes the nodes that are being removed through `wesher leave`, and keeps track of their `fates`."""
+
+    session: Session
+    inventory: Inventory
+    fates: dict[str, Fate]  # of the nodes with a login; FAILED until shown otherwise
+    facts: Mapping[str, Facts] = field(default_factory=dict)  # of those that can be stopped
+
+    @classmethod
+    def begin(cls, session: Session, inventory: Inventory, names: Collection[str]) -> Departure:
+        """Log in to those of these nodes that have a login, and find out where there is anything to stop."""
+        logins = {name: login for name, login in list_logins(inventory).items() if name in names}
+        session.log_in(logins, any_will_do=True)
+
+        def read_own_facts(host: Host) -> Facts:
+            facts = read_facts(host)
+            if facts.is_member:  # wesher must not be stopped for another mesh
+                check_mesh(host, facts, inventory)
+            return facts
+
+        facts = session.each("reading its state", read_own_facts, logins)
+
+        fates = {}
+        for name in logins:
+            failure = session.failures.get(name)
+            if isinstance(failure, NotInstalled) or (name in facts and not facts[name].is_member):
+                fates[name] = Fate.GONE_ALREADY
+                session.failures.pop(name, None)
+                session.dismiss([name])
+            elif isinstance(failure, Unreachable) and not session.hosts[name].is_logged_in:
+                fates[name] = Fate.UNREACHED
+            else:
+                fates[name] = Fate.FAILED
+        return cls(session, inventory, fates, facts)
+
+    def list_reached_through_mesh(self) -> list[str]:
+        """Return the nodes that are still to be stopped, and whose login runs through the mesh."""
+        names = []
+        for name in self._list_pending():
+            node = self.facts[name].running
+            for path in self.session.hosts[name].list_paths():
+                is_to_overlay_address = node is not None and path.target in node.net  # the file may have no net
+                if is_to_overlay_address or is_in_mesh(path.source, self.inventory):
+                    names.append(name)
+                    break
+        return names
+
+    def stop_unheard(self, names: Collection[str], witnesses: Sequence[str]) -> None:
+        """Stop nodes whose answer won't reach us, and wait until one of the `witnesses` has seen each of them leave."""
+        if not names:
+            return
+        session = self.session
+        witnesses = witnesses[:_MAX_WITNESSES]
+        views_before, _ = session.try_each(read_running, witnesses)
+
+        self._send_leave(names, _UNHEARD_TIMEOUT_S)
+        unheard = {name for name in names if isinstance(session.failures.get(name), Unreachable)}
+        if not unheard:
+            return
+
+        def find_departed() -> set[str]:
+            views, _ = session.try_each(read_running, views_before)
+            departed: set[str] = set()
+            for witness, view in views.items():
+                departed |= _list_departed(views_before[witness], view)
+            return departed & unheard
+
+        with terminal.step(abbreviate_list(sorted(unheard)), "waiting until the others see it leave"):
+            departed = retry(_LEAVE_TIMEOUT_S, find_departed, is_good=lambda departed: departed == unheard)
+        for name in departed:
+            self.fates[name] = Fate.LEFT_UNHEARD
+            del session.failures[name]
+        session.dismiss(departed)
+
+    def stop_rest(self) -> None:
+        """Stop the nodes that haven't been stopped, and haven't failed."""
+        self._send_leave(self._list_pending(), _LEAVE_TIMEOUT_S)
+
+    def _list_pending(self) -> list[str]:
+        return [name for name in self.session.working if self.fates.get(name) is Fate.FAILED]
+
+    def _send_leave(self, names: Collection[str], timeout_s: float) -> None:
+        """Run `wesher leave` on these nodes, and drop from the session those that confirm it."""
+        leave = partial(Host.run_ok, words=["wesher", "leave"], timeout_s=timeout_s)
+        stopped = self.session.each("leaving the mesh", leave, names)
+        self.fates |= dict.fromkeys(stopped, Fate.STOPPED)
+        self.session.dismiss(stopped)
+
+    def has_just_left(self, name: str) -> bool:
+        return self.fates.get(name) in (Fate.STOPPED, Fate.LEFT_UNHEARD)
+
+    def describe(self, name: str) -> str:
+        """Return what has become of wesher on a node's host, with whatever is left for the user to do."""
+        login = self.inventory.logins.get(name)
+        match self.fates.get(name, Fate.UNREACHED):
+            case Fate.STOPPED:
+                return "wesher is stopped there"
+            case Fate.LEFT_UNHEARD:
+                return "wesher has left the mesh there, which ended your login, so the host was not checked afterwards"
+            case Fate.GONE_ALREADY:
+                return f"{self.inventory.logins[name].unit}.service was not in the mesh there any more"
+            case Fate.UNREACHED:
+                return f"if the machine still exists, {_describe_fix(login)}"
+            case Fate.FAILED:
+                return f"wesher could NOT be stopped, so {_describe_fix(login)}"
+
+    def require_stopped(self) -> None:
+        """Raise CommandError if a host has answered, but wesher could not be stopped there."""
+        failed = [name for name, fate in self.fates.items() if fate is Fate.FAILED]
+        if failed:
+            raise CommandError(f"wesher may still run on {abbreviate_list(failed)}; stop it there, as shown above")
+
+
+def _list_departed(before: Running, after: Running) -> set[str]:
+    """Return the members that one node has seen leave in order. Without owners, it forgets those altogether."""
+    were_live = {member.name.raw for member in before.members if member.is_live}
+    remaining = {member.name.raw for member in after.members if member.state not in ("left", "absent")}
+    return were_live - remaining
+
+
+def _describe_fix(login: Login | None) -> str:
+    """Return how to stop a node by hand."""
+    if login and login.wrapper:
+        return "stop its containers"
+    if login and login.instance:  # another mesh on that host may still need wesher
+        return login.adapt_commands("run there: sudo wesher leave")
+    return "run there: sudo wesher uninstall"
+
+
+def have_mesh_forget(session: Session, nodes: Sequence[str], name: str) -> None:
+    """Run `wesher forget NAME` on one of the `nodes` after another, until it works. That takes the place of a
+    revocation in a mesh without owners. Raises CommandError if it never works."""
+    forget = partial(Host.run_ok, words=["wesher", "forget", "--", name])
+    for node in nodes:
+        if session.each("forgetting", forget, [node]):
+            return
+    raise CommandError(f"no node has forgotten {Name(name)}")

@@ -1,0 +1,108 @@
+"""What stops working when devices are revoked, and which of the command's own logins depend on it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from privhelper.addressing import Address, Network
+from wesher.common.mesh_file.inventory import Inventory, matches
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Running
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.fleet import census
+from wesher.owner.local.project import Project
+from wesher.owner.login_path import LoginPath
+from wesher.owner.remote.paths import is_in_mesh
+from wesher.owner.remote.watchlist import Suspect
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """The mesh without some nodes and guests.
+
+    It is built from what this computer knows, because a node could otherwise hold up a revocation by lying.
+    """
+
+    inventory: Inventory
+    nodes: Sequence[Suspect]  # each with all the addresses that it may have
+    guest_addresses: Collection[Address]  # of the revoked guests
+    subnets: Collection[Network]  # those that have no other gateway
+
+    def cuts(self, path: LoginPath) -> bool:
+        """Return whether a login with this path stops working."""
+        if self._is_lost(path.source) or self._is_lost_node(path.target):
+            return True
+        is_from_mesh = is_in_mesh(path.source, self.inventory)
+        return is_from_mesh and any(path.target in subnet for subnet in self.subnets)
+
+    def protect_logins(self, paths: Mapping[str, LoginPath], cut_off: Collection[str]) -> None:
+        """Raise CommandError if a login to a node that stays would stop working, unless `cut_off` names its source."""
+        lost_nodes = {node.name for node in self.nodes}
+        guest_names: dict[Address, str] = {entry.address: name for name, entry in self.inventory.guests.items()}
+
+        for node, path in paths.items():
+            source = guest_names.get(path.source, str(path.source))
+            is_allowed = source in cut_off or str(path.source) in cut_off
+            if self.cuts(path) and node not in lost_nodes and not is_allowed:
+                raise CommandError(
+                    f"nothing was changed, because that would cut off your own login to {node}, from {source}; log in "
+                    f"another way or, if you mean it, add: --cut-off {source}"
+                )
+
+    def _is_lost(self, address: Address) -> bool:
+        """Return whether the address is that of a revoked device, or of a guest that a revoked node serves."""
+        if address in self.guest_addresses or self._is_lost_node(address):
+            return True
+        lost_nodes = {node.name for node in self.nodes}
+        return any(entry.address == address and entry.via in lost_nodes for entry in self.inventory.guests.values())
+
+    def _is_lost_node(self, address: Address) -> bool:
+        if self.inventory.net is None or address not in self.inventory.net:
+            return False
+        return any(str(address) in node.hosts or any(address in net for net in node.ranges) for node in self.nodes)
+
+
+def read_gateways(project: Project) -> dict[Network, set[str]]:
+    """Return the gateways that the mesh file gives each subnet. A file that can't be read has none, because it must not
+    hold up a revocation."""
+    try:
+        file = project.read(check_assertions=False)
+    except (CommandError, OSError):
+        return {}
+
+    gateways: dict[Network, set[str]] = {}
+    for node in file.inventory.nodes:
+        for subnet in file.select_written(node).list_subnets("routes"):
+            gateways.setdefault(subnet, set()).add(node)
+    return gateways
+
+
+def list_lost_subnets(gateways: Mapping[Network, Collection[str]], lost_nodes: Collection[str]) -> list[Network]:
+    """Return the subnets that have no `gateways` but the `lost_nodes`, which may include the patterns of tokens."""
+    return [subnet for subnet, names in gateways.items() if all(matches(lost_nodes, name) for name in names)]
+
+
+def warn_of_lost_subnets(
+    file_gateways: Mapping[Network, Collection[str]],
+    nodes: Mapping[str, Running],
+    lost_nodes: Collection[str],
+    inventory: Inventory,
+) -> None:
+    """Name the subnets that lose their last gateway. The running `nodes` may know of gateways that the file doesn't."""
+    gateways = {subnet: set(names) for subnet, names in file_gateways.items()}
+    for member in census.chain_members(nodes.values()):
+        if member.is_expected:
+            for subnet in member.subnets:
+                gateways.setdefault(subnet, set()).add(member.name.raw)
+    for name, node in nodes.items():
+        for route in node.routes:
+            gateways.setdefault(route.subnet, set()).add(name)
+
+    guest_nets = [served.net for served in inventory.guest_nets.values()]
+    subnets = [str(subnet) for subnet in list_lost_subnets(gateways, lost_nodes) if subnet not in guest_nets]
+    if subnets:
+        terminal.warn(
+            f"this takes away the only gateway to {abbreviate_list(subnets)}, which the mesh then cannot reach"
+        )

@@ -1,0 +1,380 @@
+"""Lock nodes, tokens and guests out of the mesh for good.
+
+A node or a token is locked out by signing the revocation of its keys, and a guest by having its serving node cut it
+off. The guests come first, because they need no signature, and so can't be held up by a lost key or a passphrase.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from wesher.common.mesh_file.inventory import Inventory, matches
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts, GetFacts
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.changes.targets import (
+    Targets,
+    describe_shared_keys,
+    is_key,
+    list_locked_out,
+    list_other_keys,
+    look_up_device,
+    require_keys,
+)
+from wesher.owner.fleet import census
+from wesher.owner.fleet.guests import ServedGuest, list_served
+from wesher.owner.local.project import Project, list_logins
+from wesher.owner.remote.session import Session, check_name, read_facts, read_roots_facts
+from wesher.owner.remote.ssh import Host, HostError, Unreachable
+from wesher.owner.rollout.consent import Consent
+from wesher.owner.rollout.guest_revocation import GuestRevocation, describe_renamed, find_guests, require_cut_off
+from wesher.owner.rollout.outage import Outage, list_lost_subnets, read_gateways, warn_of_lost_subnets
+from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
+from wesher.owner.rollout.suspects import list_suspects
+from wesher.owner.signing.record import OwnerRecord
+from wesher.owner.survey.members import list_ignoring
+
+_NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"
+
+
+@dataclass(eq=False)
+class Revocation:
+    """One run of `revoke` or `remove`: call `prepare`, `confirm`, `cut_off_guests`, `sign`, `deliver` and
+    `require_complete`, in this order. Each raises CommandError if the revocation can't go on."""
+
+    project: Project
+    session: Session
+    inventory: Inventory
+    targets: Targets
+    cut_off: Sequence[str]  # the sources of our own logins that may be cut off
+
+    # What `prepare` finds
+    staying_nodes: Sequence[str] = ()  # those with a login
+    facts: Mapping[str, Facts] = field(default_factory=dict)
+    guests: GuestRevocation = field(init=False)
+    spared_guests: Sequence[ServedGuest] = ()  # they stay, because our own logins come from them
+    node_words: Sequence[str] = ()  # the targets that have turned out to stand for nodes, keys or tokens
+    signing: Signing | None = None  # None if there are no such targets
+    outage: Outage = field(init=False)
+
+    # What the later steps do
+    keys: Sequence[str] = ()  # those that are being revoked
+    is_signing_agreed: bool = False
+    unconfirmed_guests: Sequence[ServedGuest] = ()  # their serving nodes haven't confirmed that they are cut off
+    signed: Sequence[SignedStatement] = ()
+    revoked_nodes: Sequence[str] = ()  # the file's nodes that have lost all their keys
+    failed_agents: Sequence[str] = ()  # the nodes that are up, but take no signature from us or from gossip
+
+    def prepare(self, *, is_stolen: bool) -> None:
+        """Log in to the nodes that stay, find out what the targets stand for, and point out what else is affected.
+
+        If the targets are stolen devices, avoid every login that may lead to or through one of them.
+        """
+        session = self.session
+        inventory = self.inventory
+        record = self._read_record()
+        names = self._identify_nodes(record)
+
+        # A node that is being revoked must not learn a sudo password. So we only log in to the nodes that stay, and
+        # take each target's host out of any group of hosts that share a password.
+        logins = list_logins(inventory)
+        self.staying_nodes = [name for name in logins if name not in names]
+        for name in names.intersection(logins):
+            session.passwords.stop_sharing(logins[name].destination)
+        if is_stolen:
+            session.avoid(list_suspects(inventory, record, names, self.targets.guests))
+        self.facts = self._survey()
+
+        guests = self._choose_guests()
+        paths = session.observe_paths()
+        own_addresses = {path.source for path in paths.values()}
+        self.spared_guests = [
+            served for served in guests if served.guest.address in own_addresses and self._may_be_spared(served)
+        ]
+        leaving_guests = [served for served in guests if served not in self.spared_guests]
+        self.guests = GuestRevocation(self.project, session, inventory, self.facts, leaving_guests)
+
+        self._open_signing(guests)
+        if not self.node_words and not guests:
+            raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
+        self._warn_of_omissions()
+
+        gateways = read_gateways(self.project)
+        lost_subnets = list_lost_subnets(gateways, names)
+        lost_nodes = list_suspects(inventory, record, names)
+        self.outage = Outage(inventory, lost_nodes, self.guests.list_addresses(), lost_subnets)
+        self.outage.protect_logins(paths, self.cut_off)
+        warn_of_lost_subnets(gateways, census.list_running(self.facts), names, inventory)
+
+    def _read_record(self) -> OwnerRecord:
+        """Return what the user has signed, unless only guests are revoked. Raises CommandError if one of the file's
+        nodes is to be revoked, and the user isn't an owner."""
+        if not self.targets.node_words:
+            return OwnerRecord()
+        if any(word in self.inventory.nodes for word in self.targets.node_words):
+            check_is_owner(self.project.key, self.inventory)
+        return self.project.key.read_record(require_net(self.inventory))
+
+    def _identify_nodes(self, record: OwnerRecord) -> set[str]:
+        """Return the names of the nodes and tokens that the targets stand for, without asking any node.
+
+        Warn of a word that this computer doesn't know, because we might then log in to the very node that it means.
+        """
+        names: set[str] = set()
+        for word in self.targets.node_words:
+            device = look_up_device(word, record, self.inventory)
+            names |= device.names
+            if not device.is_identified:
+                terminal.warn(
+                    f"{Name(word)} is not in the file that you have trusted. If it is a node, it may have one of the "
+                    "logins, and ask for a sudo password; if the file is out of date, first update it and run: "
+                    "wesher-owner trust"
+                )
+        return names
+
+    def _survey(self) -> dict[str, Facts]:
+        """Log in to the nodes that stay, and return their facts, along with those of any that are being removed.
+
+        If a node's agent fails, or the node is being removed, we only get what root can read without the agent.
+        """
+        session = self.session
+
+        def read_nodes(names: Collection[str]) -> dict[str, Facts]:
+            return session.each("reading its state", _read_facts, names) | session.survey_failed(names)
+
+        # A removed node that cut off the guest from which we log in there could no longer be stopped. It needn't be
+        # asked, because it drops its guests when it leaves.
+        removed_nodes = [
+            name for name, host in session.hosts.items() if host.is_logged_in and not self._is_own_way_in(host)
+        ]
+        logins = self.inventory.logins
+        session.log_in({name: logins[name] for name in self.staying_nodes}, any_will_do=True)
+        facts = read_nodes(self.staying_nodes)
+
+        # `log_in` has skipped any login that may pass through a stolen host. Offer to use it anyway if the revocation
+        # needs that node: only a guest's serving node can cut it off, whereas any node can pass on a signature.
+        needed_nodes = [served.via for served in find_guests(self.inventory, facts, self.targets.guests)]
+        if self.targets.node_words and self.project.key.exists:
+            signer = self.project.key.read_public().key
+            if not any(signer in node.owners for node in census.list_running(facts).values()):
+                needed_nodes = list(self.inventory.nodes)
+        facts |= read_nodes(session.ask_for_left_out(needed_nodes, any_will_do=True))
+
+        removed_facts, _ = session.try_each(read_roots_facts, removed_nodes)
+        return removed_facts | facts
+
+    def _is_own_way_in(self, host: Host) -> bool:
+        """Return whether our login to a node comes from one of the guests that it serves."""
+        guest_addresses = {entry.address for entry in self.inventory.list_guests_of(host.name).values()}
+        return bool(guest_addresses) and any(path.source in guest_addresses for path in host.list_paths())
+
+    def _choose_guests(self) -> list[ServedGuest]:
+        """Return the guests that the targets stand for.
+
+        Somebody may have edited a group so that it matches a guest that the nodes serve, and the file doesn't list.
+        Comparing files can't reveal that, so such a guest is left out unless the user agrees now.
+        """
+        targets = self.targets
+        guests = find_guests(self.inventory, self.facts, targets.guests)
+        for warning in describe_renamed(self.inventory, self.facts, targets.guests):
+            terminal.warn(warning)
+
+        def is_reviewed(name: str) -> bool:
+            return name in self.inventory.guests or matches(targets.reviewed_guests, name)
+
+        unreviewed = [served.guest.name for served in guests if not is_reviewed(served.guest.name.raw)]
+        if not unreviewed:
+            return guests
+
+        names = abbreviate_list(unreviewed, 20)
+        warning = f"WARNING: the file lacks these guests, and you have not reviewed their place in the group: {names}"
+        if terminal.has_terminal() and terminal.ask("Revoke them too?", warning):
+            return guests
+        terminal.warn(f"these guests match too, but are NOT revoked: {names}; revoke them by name")
+        return [served for served in guests if served.guest.name not in unreviewed]
+
+    def _may_be_spared(self, served: ServedGuest) -> bool:
+        """Return whether a guest that carries one of our logins is merely skipped, instead of stopping the command.
+
+        That goes for a guest that was added by hand, because only its node vouches for its address. With --cut-off,
+        it is revoked like any other.
+        """
+        is_added_by_hand = served.via not in self.inventory.guest_nets
+        may_be_cut_off = served.guest.name.raw in self.cut_off or str(served.guest.address) in self.cut_off
+        return is_added_by_hand and not may_be_cut_off
+
+    def _open_signing(self, guests: Sequence[ServedGuest]) -> None:
+        """Set `node_words` and, if there are any, `signing` and the `keys` that it revokes.
+
+        Raises CommandError for a word that stands for nothing, because a typo must change nothing.
+        """
+        owner_key = self.project.key
+        guest_names = {served.guest.name.raw.lower() for served in guests}
+        words = self.targets.node_words
+        guest_words = [word for word in words if word.lower() in guest_names and not is_key(word)]
+
+        # A node may have been approved under the same name as a guest. That name then stands for both devices, but only
+        # an owner can revoke the node.
+        is_owner = owner_key.exists and owner_key.read_public().key in self.inventory.owner_keys
+        if not words or (len(guest_words) == len(words) and not is_owner):
+            return
+        signing = Signing.open(owner_key, self.inventory, census.list_running(self.facts))
+        ledger = signing.ledger
+        self.node_words = [word for word in words if word not in guest_words or ledger.find_keys(word)]
+        if not self.node_words:
+            return
+        self.signing = signing
+
+        if not signing.nodes:
+            if guests:  # they can still be cut off, so the error waits until `sign`
+                return
+            raise CommandError(_NOBODY_TO_TELL)
+        if owner_key.successor.exists:
+            terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
+
+        # A node that has changed its name or address has had other keys. Those are revoked too, unless all the nodes
+        # that we have reached hold their revocations already.
+        named_keys = []
+        for word in self.node_words:
+            named_keys += sorted(require_keys(word, ledger, self.inventory))
+        other_keys = list_other_keys(named_keys, ledger.record, self.inventory)
+        self.keys = named_keys + sorted(key for key in other_keys if signing.list_unaware_nodes(key))
+
+        for key in self.keys:
+            signing.revoke(key)
+        signing.warnings += describe_shared_keys(self.node_words, ledger, self.inventory)
+
+    def _warn_of_omissions(self) -> None:
+        """Warn of devices that may match the targets and still keep their access: the guests of a serving node that we
+        couldn't ask, and nodes that the file lacks."""
+        patterns = self.targets.guests
+        unasked = [name for name in self.inventory.guest_nets if name not in self.facts and name not in self.node_words]
+        if patterns and unasked:
+            terminal.warn(f"cannot ask {abbreviate_list(unasked)} for guests that your file lacks")
+
+        nodes = census.list_running(self.facts).values()
+        unlisted = census.list_others(nodes, {*self.inventory.nodes, *self.node_words})
+        matching = [member.name for member in unlisted if matches(patterns, member.name.raw)]
+        if matching:
+            terminal.warn(
+                f"these nodes match too, but KEEP their access, because the file that you have trusted lacks them: "
+                f"{abbreviate_list(matching)}; revoke them or their token by name"
+            )
+
+    def confirm(self, consent: Consent) -> None:
+        """Ask the user about the guests and, if possible in the same question, about the keys."""
+        signing = self.signing if self.keys else None
+        if signing and not self.guests.guests:  # with guests, this error would keep them from being cut off
+            signing.check_is_obeyed(signing.nodes.values())
+
+        # --yes confirms the guests, but never a signature that comes with a warning. A joint question would keep the
+        # guests connected until the user answers, so in that case `sign` asks about the keys.
+        if signing and self.guests.guests and consent.yes and signing.warnings:
+            signing = None
+        consent.require_for_devices(self.guests, signing)
+        self.is_signing_agreed = signing is not None
+
+    def cut_off_guests(self) -> None:
+        """Have the serving nodes cut off the guests, and take those out of the mesh file."""
+        if self.guests.guests:
+            with self.session.forgiving():  # even with a full disk, a node can still take a signature
+                self.unconfirmed_guests = self.guests.carry_out(self.cut_off)
+
+    def sign(self) -> None:
+        """Sign the revocations of the keys, if there are any."""
+        signing = self.signing
+        if signing is None:
+            return
+        if not signing.nodes:
+            raise CommandError(_NOBODY_TO_TELL)
+        signing.check_is_obeyed(signing.nodes.values())
+        self.signed = signing.sign_as_agreed() if self.is_signing_agreed else signing.sign(yes=False)
+
+    def list_lasting_logins(self) -> list[str]:
+        """Return the nodes that can take the signatures, and that we can still log in to without the revoked nodes."""
+        if self.signing is None:
+            return []
+        names = []
+        for name, node in self.signing.nodes.items():
+            can_take = self.signing.ledger.signer in node.owners and name not in self.session.failures
+            if can_take and not any(map(self.outage.cuts, self.session.hosts[name].list_paths())):
+                names.append(name)
+        return names
+
+    def deliver(self) -> None:
+        """Hand any signatures to the nodes, and say whom they have reached, and what they don't cover."""
+        session = self.session
+        signing = self.signing
+        if signing is None:
+            return
+        reached = signing.deliver(session, self.signed)
+        terminal.show(f"The revocation has reached {abbreviate_list(reached)}. Other nodes learn of it from them.")
+
+        ledger = signing.ledger
+        locked_out = list_locked_out(self.keys, ledger)
+        has_other_owners = len(self.inventory.owners) > 1
+        ignoring = list_ignoring(session, signing.nodes, ledger.signer, locked_out) if has_other_owners else []
+        if ignoring:
+            terminal.warn(
+                f"the revocation does NOT count on {abbreviate_list(ignoring)}, where your key is not an owner; have "
+                "another owner repeat it, or see the fix in: wesher-owner status"
+            )
+
+        # A node that matches a revoked token's pattern may also have a valid key of its own, and then stays.
+        revoked_keys = {*self.keys, *ledger.find_revoked()}
+        matching_nodes = [node for node in self.inventory.nodes if matches(locked_out, node)]
+        self.revoked_nodes = [node for node in matching_nodes if ledger.find_keys(node) <= revoked_keys]
+        self.failed_agents = [name for name in self.staying_nodes if self._has_agent_failed(name)]
+
+        guest_names = [guest.name for _, guest in list_served(self.facts)]
+        remaining = [name for name in guest_names if not matches(self.targets.guests, name.raw)]
+        if remaining:
+            terminal.show(
+                f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(remaining)}."
+            )
+
+    def _has_agent_failed(self, name: str) -> bool:
+        """Return whether a node is up, but its agent has failed. If only the login has, gossip still reaches it."""
+        failure = self.session.failures.get(name)
+        if failure is None or name not in self.facts:
+            return False
+        return self.facts[name].running is None or not isinstance(failure, Unreachable)
+
+    @property
+    def guests_in_doubt(self) -> list[ServedGuest]:
+        """The guests that may still have access. One whose serving node has been revoked reaches no other node."""
+        return [served for served in self.unconfirmed_guests if served.via not in self.revoked_nodes]
+
+    def require_complete(self) -> None:
+        """Raise CommandError if a device may still have access."""
+        require_cut_off(self.guests_in_doubt)
+        if self.spared_guests:
+            guest = self.spared_guests[0].guest
+            raise CommandError(
+                f"{guest.name} is NOT revoked, because your own logins come from it; log in another way or, if you "
+                f"mean it, add: --cut-off {guest.address}"
+            )
+        if self.failed_agents:
+            raise CommandError(
+                f"{abbreviate_list(self.failed_agents)} is up, but has not taken the revocation, and may STILL have "
+                "its tunnel; fix the error there, and it learns of the revocation from the other nodes"
+            )
+
+
+def _read_facts(host: Host) -> Facts:
+    """Return a node's facts, if need be without its member list. Raises HostError if that fails too.
+
+    The holder of a token can inflate the member list until it is unreadable, which must not save that token.
+    """
+    try:
+        return read_facts(host, with_statements=True)
+    except Unreachable:
+        raise
+    except HostError:
+        facts = check_name(host, host.ask(GetFacts(with_statements=True, with_members=False), Facts))
+    terminal.quote(host.name, ["its member list is unreadable, so the members without a login were not checked"])
+    return facts

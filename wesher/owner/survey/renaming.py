@@ -1,0 +1,91 @@
+"""Find out what a node would lose under a new name, on the other nodes and in the mesh file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.inventory import matches
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.output.messages import CommandError
+from wesher.common.policy.grants import FromNode
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import (
+    CheckRename,
+    Losses,
+    Running,
+)
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.fleet import census
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import Host
+
+
+def check_rename(session: Session, file: MeshFile, old: str, new: str, other_nodes: Mapping[str, Running]) -> list[str]:
+    """Return notes on what the `new` name means for the settings of the node `old`, and on the access that it loses.
+
+    Raises CommandError if the rename would cut off an open connection, or may cut off one of our own logins.
+    """
+    request = CheckRename(old=Name(old), new=Name(new))
+    losses = session.each("checking its rules", lambda host: host.ask(request, Losses), other_nodes)
+    for name, loss in losses.items():
+        terminal.quote(name, loss.texts)
+
+    cutting_nodes = [name for name, loss in losses.items() if loss.cuts_connection]
+    if cutting_nodes:
+        raise CommandError(
+            "nothing was changed, because that would cut off connections that may include your logins; first allow "
+            f"{new} on {abbreviate_list(cutting_nodes)}, in the mesh file, and apply it"
+        )
+
+    silent_nodes = [name for name in session.hosts if name != old and name not in losses]
+    has_rules = file.has_rules or any(node.allow for node in other_nodes.values())
+    for name in silent_nodes:
+        if has_rules and _is_on_the_way(session.hosts[old], to=session.hosts[name]):
+            raise CommandError(
+                f"nothing was changed, because the access rules of {name} may lock out {new}, and cannot be checked; "
+                "try again once you can log in there, or set its ssh to false in the mesh file"
+            )
+
+    notes = [*_describe_section_changes(file, old, new), *_describe_losses(other_nodes, old, new)]
+    members_without_login = census.list_others(other_nodes.values(), session.hosts)
+    unchecked = silent_nodes + [str(member.name) for member in members_without_login if member.is_expected]
+    if unchecked:
+        notes.append(f"Could not ask {abbreviate_list(unchecked)} whether a rule allows {old} but not {new}.")
+    return notes
+
+
+def _is_on_the_way(host: Host, *, to: Host) -> bool:
+    """Return whether `host` is this computer, or a jump host of our login `to` another."""
+    proxy_words = re.split(r"[^\w.-]+", to.proxy)
+    return host.login.is_local or host.name in proxy_words or host.login.host in proxy_words
+
+
+def _describe_section_changes(file: MeshFile, old: str, new: str) -> Iterator[str]:
+    """Yield a note for each section of the file that matches only one of the two names."""
+    for section in file.sections:
+        if section.title == old:  # its own section is renamed with it
+            continue
+        matches_old = matches(section.patterns, old)
+        if matches_old != matches(section.patterns, new):
+            verb = "stops" if matches_old else "starts"
+            yield f'The section ["{section.title}"] {verb} applying to it, at the next apply.'
+
+
+def _describe_losses(other_nodes: Mapping[str, Running], old: str, new: str) -> Iterator[str]:
+    """Yield a note for all that the rules in force open only to the old name, and one on the routes that need it."""
+    routed_nodes = []
+    for name, node in other_nodes.items():
+        policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes}))
+        for target in policy.list_targets(FromNode(old)):
+            if not policy.allows(FromNode(new), target):
+                yield f"{new} loses {target} on {name}."
+
+        subnets = [route.network.network_address for route in policy.accepted]
+        if any(policy.accepts(subnet, via=old) and not policy.accepts(subnet, via=new) for subnet in subnets):
+            routed_nodes.append(name)
+
+    if routed_nodes:
+        yield f"{new} is no gateway for {abbreviate_list(routed_nodes)}, whose accept-routes name {old}."

@@ -1,0 +1,101 @@
+"""Get a token for `wesher join` from a node, and remember the public address that the user has given for that node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+from wesher.common.admission.encoding import encode_key
+from wesher.common.admission.token import Invitation, decode_token
+from wesher.common.config.options import parse_shared_contact
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Running
+from wesher.owner.fleet import census
+from wesher.owner.local.key import OwnerKey
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.signing.record import OwnerRecord
+
+_MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much of the end of a node's output
+
+
+@dataclass(frozen=True, slots=True)
+class Inviter:
+    """How to get a token: from the node `via` if the user has chosen one, and with the public address `at`."""
+
+    via: str = ""
+    at: str = ""
+
+    def fetch(self, session: Session, key: OwnerKey, file: MeshFile, nodes: Mapping[str, Running]) -> Invitation:
+        """Return an invitation with the cluster key and the contacts from one of the `nodes`. Raises CommandError if
+        none supplies them, or if the file's owners are out of date.
+
+        The node may be hostile, so the fields of its answer that the owner decides are overwritten.
+        """
+        inventory = file.inventory
+        census.require_current_owners(nodes, inventory)
+        record = key.read_record(inventory.net) if inventory.net else OwnerRecord()
+
+        def ask(host: Host) -> Invitation:
+            at = self.at or host.public_address or record.find_contact(encode_key(nodes[host.name].public_key or b""))
+            invitation = _request_invitation(host, at)
+            _check_ports(invitation, file.select(host.name))
+            return invitation
+
+        candidates = [name for name in nodes if name == self.via or not self.via]
+        candidates.sort(key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))  # False sorts first
+        for name in candidates:
+            if invitation := session.each("creating a token", ask, [name]).get(name):
+                self.remember_address(key, nodes)
+                return replace(
+                    invitation,
+                    overlay_net=str(inventory.net or invitation.overlay_net),
+                    owners=inventory.owner_keys,
+                    # These three are reset. The command that prints the token fills in those that apply.
+                    grant=None,
+                    needs_rules=False,
+                    node_name="",
+                )
+        raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
+
+    def remember_address(self, key: OwnerKey, nodes: Mapping[str, Running]) -> None:
+        """Add `at` to the user's record, provided that it is clear to which of the `nodes` it belongs.
+
+        Later tokens and `guest add` need it, since ssh may only know an overlay address once this computer is a node.
+        """
+        if self.via:
+            holders = [node for name, node in nodes.items() if name == self.via]
+        else:
+            holders = [node for node in nodes.values() if not node.is_hidden] or list(nodes.values())
+        if not self.at or len(holders) != 1 or not key.exists:
+            return
+
+        (node,) = holders
+        with suppress(ValueError):  # it is no address or DNS name
+            if node.public_key:
+                key.add_to_record(node.net, [f"at {parse_shared_contact(self.at)} {encode_key(node.public_key)}"])
+
+
+def _request_invitation(host: Host, at: str) -> Invitation:
+    """Have a node make a token, with `at` as its public address unless that is empty. Raises HostError."""
+    options = [f"--at={at}"] if at else []
+    output = host.run_ok(["wesher", "invite", *options], timeout_s=TEST_TIMEOUT_S).output
+    try:
+        return decode_token(output[-_MAX_TOKEN_OUTPUT_BYTES:].decode("latin-1"))
+    except ValueError:
+        raise HostError("it has printed no token") from None
+
+
+def _check_ports(invitation: Invitation, file_settings: Settings) -> None:
+    """Raise HostError unless a token has the ports that the file gives the node that has made it.
+
+    The new node will use the token's ports, and no access rule filters those. So a hostile node must not choose them.
+    """
+    ports = {"cluster-port": invitation.cluster_port, "wireguard-port": invitation.wireguard_port}
+    for name, port in ports.items():
+        if port != file_settings.parse(name):
+            raise HostError(f'it uses another port than the file; if all nodes do, put {name} = {port} into ["*"]')
