@@ -305,6 +305,11 @@ class FakeHost:
                 return protocol.Health(problems=())
             case protocol.Deliver():
                 return self._accept_statements(request.statements)
+            case protocol.Invite():
+                return protocol.Token(text=self._run_command(["wesher", "invite"], b"").output.split()[-1].decode())
+            case protocol.Join():
+                self._run_command(["wesher", "join", "--owner"], request.token.encode())
+                return Done()
             case protocol.AskMembers():
                 return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
             case protocol.Apply() | protocol.Enrol() | protocol.GetPlan():

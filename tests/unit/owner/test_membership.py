@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from hashlib import sha256
 from ipaddress import ip_address
@@ -13,13 +14,17 @@ from privhelper.owner import certificate_statement
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import OK, TIMED_OUT, make_key
 from wesher.common.config.options import describe_value
-from wesher.common.rpc.protocol import Member
+from wesher.common.rpc.protocol import Member, Refusal, encode
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
-from wesher.owner.rollout.joining import explain_failed_join
 
 RULES = '["@web"]\nmembers = ["web*"]\n["db*"]\nallow = ["@web:5432"]'
+TOO_OLD = Outcome(2, b"", "wesher: error: this version does not understand the request; upgrade it\n")
+
+
+def refuse(refusal: Refusal) -> Outcome:
+    return Outcome(1, encode(refusal), "")
 
 
 def write_release(desk: Desk, name: str = "wesher-1.0.1-1-amd64.run") -> Path:
@@ -130,10 +135,32 @@ def test_add_succeeds_only_with_a_tunnel(desk: Desk) -> None:
     assert (done.status, "is in the mesh" in done.screen) == (1, False)
 
 
-def test_a_member_of_another_mesh_keeps_its_settings(desk: Desk) -> None:
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_member_of_another_mesh_keeps_its_settings(desk: Desk, is_old: bool) -> None:
     desk.own("db1")
-    stranger = desk.add_host("web1", faults={"wesher join": lambda: Outcome(1, b"", "it is in another mesh")})
-    assert (desk.run("add web1").status, stranger.owners) == (1, ())
+    stranger = desk.add_host("web1")
+    stranger.faults["Join"] = lambda: TOO_OLD if is_old else refuse(Refusal(text="it is in another mesh"))
+    stranger.faults["wesher join"] = lambda: Outcome(1, b"", "it is in another mesh")
+    done = desk.run("add web1")
+    assert (done.status, stranger.owners, "another mesh" in done.screen) == (1, (), True)
+
+
+def test_hosts_that_lack_the_requests_for_joining_use_the_commands(desk: Desk) -> None:
+    (db1,) = desk.own("db1")
+    web1 = desk.add_new_host("web1")
+    db1.faults["Invite"] = web1.faults["Join"] = lambda: TOO_OLD
+    desk.succeed("add web1 --at db1.example.com")
+    assert ("wesher invite --at=db1.example.com" in db1.log, web1.is_joined) == (True, True)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_node_whose_token_was_revoked_only_needs_its_approval(desk: Desk, is_old: bool) -> None:
+    (db1,) = desk.own("db1")
+    web1 = desk.add_host("web1", settings=dict(db1.settings))
+    refusal = Refusal(text="no", fault=Fault.TOKEN_REVOKED_HERE.name)
+    web1.faults = {"Join": lambda: TOO_OLD if is_old else refuse(refusal), "wesher join": lambda: Outcome(1, b"", "no")}
+    desk.succeed("add web1")
+    assert web1.find_certificate(db1.owners)
 
 
 def test_a_members_installer_only_runs_on_request_and_where_wesher_is_certainly_absent(desk: Desk) -> None:
@@ -271,9 +298,12 @@ def test_replace_does_not_approve_a_revoked_node(desk: Desk) -> None:
 @pytest.mark.parametrize(
     "fault", [Fault.NO_CONTACT_ANSWERS, Fault.NO_PRIVATE_CONTACT_ANSWERS, Fault.NO_ROUTE_TO_CONTACTS]
 )
-def test_a_host_that_reaches_no_node_gets_one_fix_which_needs_no_token(fault: Fault) -> None:
+def test_a_host_that_reaches_no_node_gets_one_fix_which_needs_no_token(desk: Desk, fault: Fault) -> None:
     error = fault(failures="172.31.0.1: No route to host", port=7946, version="IPv4")
-    warning, cause, fix = explain_failed_join(["a warning", str(error)], at="")
+    refusal = Refusal(text=str(error), details=("a warning",), fault=fault.name, cause=error.cause)
+    desk.own("db1")
+    desk.add_new_host("web1", faults={"Join": lambda: refuse(refusal)})
+    warning, cause, fix = re.findall(r"(?m)^web1:  ?(.*)", desk.run("add web1").screen)[-3:]
     assert (warning, cause) == ("a warning", error.cause)
     assert "--at" in fix
     assert "token" not in fix

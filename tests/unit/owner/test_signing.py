@@ -19,7 +19,7 @@ from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.token import decode_token, encode_token
 from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.common.rpc.protocol import Facts, GetFacts, Guest, Member, decode
+from wesher.common.rpc.protocol import Facts, GetFacts, Guest, Member, Token, decode, encode
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.signing.token_ranges import choose_range
@@ -231,7 +231,7 @@ def test_a_new_node_cannot_offer_the_key_of_one_that_a_token_has_admitted(desk: 
 def test_a_member_cannot_choose_the_ports_that_a_new_node_leaves_unfiltered(desk: Desk) -> None:
     (db1,) = desk.own("db1")
     token = replace(decode_token(desk.succeed("invite").out), cluster_port=5432)
-    db1.faults["wesher invite"] = lambda: Outcome(0, encode_token(token).encode(), "")
+    db1.faults["Invite"] = lambda: Outcome(0, encode(Token(text=encode_token(token))), "")
     web1 = desk.add_new_host("web1")
     assert (desk.run("add web1").status, web1.is_joined) == (1, False)
     desk.append('["*"]\ncluster-port = 5432')

@@ -13,7 +13,7 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from wesher.common.admission.token import decode_token, encode_token
-from wesher.common.rpc.protocol import Refusal, encode
+from wesher.common.rpc.protocol import Refusal, Token, encode
 from wesher.owner.process import Outcome
 
 pytestmark = pytest.mark.quick
@@ -159,7 +159,7 @@ def test_an_invitation_has_the_owners_name_for_the_machine_but_admits_nobody(com
 @pytest.mark.parametrize(("options", "name"), [("", ""), ("--name carol-laptop", "carol-laptop"), ("--for 'ci-*'", "")])
 def test_the_node_that_supplies_a_token_cannot_put_a_name_into_it(company: Desk, options: str, name: str) -> None:
     forged = encode_token(replace(decode_token(company.succeed("invite").out), node_name="anna"))
-    company.network.hosts["hub1"].faults["wesher invite"] = lambda: Outcome(0, forged.encode(), "")
+    company.network.hosts["hub1"].faults["Invite"] = lambda: Outcome(0, encode(Token(text=forged)), "")
     assert decode_token(company.succeed(f"invite --via hub1 {options}").out).node_name == name
 
 

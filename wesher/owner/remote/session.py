@@ -360,9 +360,9 @@ class Session:
     def add_failure(self, name: str, error: HostError) -> None:
         """Set a host aside, and keep any reason that it had already."""
         if earlier := self.failures.get(name):
-            lines = dict.fromkeys(earlier.lines + error.lines)  # without repetitions
-            error = type(earlier)(*lines)
-        self.failures[name] = error
+            earlier.lines = tuple(dict.fromkeys(earlier.lines + error.lines))  # without repetitions
+        else:
+            self.failures[name] = error
 
     @contextmanager
     def forgiving(self) -> Iterator[None]:

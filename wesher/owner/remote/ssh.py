@@ -59,8 +59,11 @@ class HostError(Exception):
     """One host has failed. It may have chosen the `lines`, so show them only with `terminal.quote`."""
 
     def __init__(self, *lines: str) -> None:
-        super().__init__(" ".join(lines))
+        super().__init__(*lines)
         self.lines = lines
+
+    def __str__(self) -> str:
+        return " ".join(self.lines)
 
     def adapt_commands(self, login: Login) -> HostError:
         """Make the commands in the `lines` act on the node's instance, and return the error."""
@@ -70,6 +73,18 @@ class HostError(Exception):
 
 class NotInstalled(HostError):
     """wesher is certainly absent."""
+
+
+class TooOld(HostError):
+    """The host's wesher doesn't know the request, and has changed nothing."""
+
+
+class Refused(HostError):
+    """The node has answered with this `refusal`."""
+
+    def __init__(self, refusal: protocol.Refusal) -> None:
+        super().__init__(*refusal.details, refusal.text)
+        self.refusal = refusal
 
 
 class InContainer(HostError):
@@ -110,13 +125,13 @@ class Host:
             answer = protocol.decode(done.output, *kinds, protocol.Refusal)
         except ValueError:
             if done.status == _USAGE_STATUS and "wesher: error: " in done.errors:
-                raise HostError("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
+                raise TooOld("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
             raise self.explain(done, "its answer is invalid") from None
 
         if isinstance(answer, protocol.Refusal):
             if answer.is_container:
                 raise InContainer(answer.text)
-            raise HostError(answer.text)
+            raise Refused(answer)
         return answer
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:

@@ -112,9 +112,8 @@ class Enrolment:
 
         # Set up the new hosts. The user sees what those will be able to reach once: when asked about their settings or,
         # if they have none, when asked to sign.
-        joining = Joining(
-            self.file, self._choose_addresses(signing, new_hosts), self.choices.may_open, self.choices.inviter.at
-        )
+        new_addresses = self._choose_addresses(signing, new_hosts)
+        joining = Joining(self.file, new_addresses, self.choices.may_open, self.choices.inviter.at)
         unshown_reach: Sequence[terminal.Shown] = ()
         if new_hosts:
             reach = describe_reach(new_hosts, self.file, mesh_facts)
@@ -130,7 +129,7 @@ class Enrolment:
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
 
         # Approve them. A node that is approved already keeps its address, unless that is approved for another node too.
-        addresses = dict(joining.addresses)
+        addresses = dict(new_addresses)
         signing.nodes = {**mesh_nodes, **census.list_running(facts)}
         for name, node in census.list_running(facts).items():
             if name not in new_hosts and (free_address := signing.resolve_conflict(name, node.address)):
@@ -220,9 +219,8 @@ class Enrolment:
         session = self.session
         inviter = self.choices.inviter
         if self.founder in new_hosts:
-            nodes = {
-                self.founder: session.one("starting the mesh", joining.start_mesh, self.founder, "nothing was signed")
-            }
+            first_node = session.one("starting the mesh", joining.start_mesh, self.founder, "nothing was signed")
+            nodes = {self.founder: first_node}
 
         joiners = [name for name in new_hosts if name != self.founder]
         if not joiners:
@@ -263,8 +261,8 @@ class Enrolment:
         bypassed = [name for name in commands if commands[name]]
         if bypassed:
             terminal.say(
-                f"Your ssh configuration has a HostName or a proxy for {abbreviate_list(bypassed)}, so ssh and this "
-                "program still go around the mesh there. To go through it, remove that line, or log in like this:",
+                f"Your ssh configuration has a HostName or a proxy for {abbreviate_list(bypassed)}, so a plain ssh "
+                "still goes around the mesh there. To go through it, log in like this:",
                 terminal.Verbatim([f"    {commands[name]}" for name in bypassed[:_MAX_EXAMPLES]]),
             )
 

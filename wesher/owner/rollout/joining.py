@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from privhelper.addressing import Address, is_derived
@@ -11,10 +11,11 @@ from wesher.common.config.options import describe_value
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.policy import Policy
-from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Running
+from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Join, Refusal, Running
+from wesher.common.wording.faults import Fault
 from wesher.owner import terminal
 from wesher.owner.remote.session import check_name, read_running, require_running, retry
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, Refused, TooOld
 from wesher.owner.rollout.signing import require_net
 from wesher.owner.survey.hosts import START_TIMEOUT_S, await_start
 
@@ -56,35 +57,53 @@ class Joining:
         runs_alone = node is not None and not node.owners and not node.members
         if not facts.is_member or runs_alone:
             self._send_settings(host, facts)
-            self._run_join(host, invitation)
+            self._send_token(host, invitation)
             return
 
-        # Any other host joins first. If it is in another mesh, `wesher join` refuses before a setting has changed.
-        facts_after_join = self._run_join(host, invitation)
+        # Any other host joins first. If it is in another mesh, it refuses before a setting has changed.
+        facts_after_join = self._send_token(host, invitation)
         if require_running(facts_after_join).is_approved:
             # It is a node of our mesh already. Fail if it has another name, because `_send_settings` would rename it.
             check_name(host, facts_after_join)
         self._send_settings(host, facts_after_join)
 
-    def _run_join(self, host: Host, invitation: Invitation) -> Facts:
-        """Run `wesher join`, and return the host's new facts. Raises HostError unless wesher then runs."""
+    def _send_token(self, host: Host, invitation: Invitation) -> Facts:
+        """Have a host join with a token, and return its new facts. Raises HostError unless wesher then runs."""
         settings = self.file.select(host.name)
         if settings.has("hosts-suffix"):
             invitation = replace(invitation, hosts_suffix=settings.get_explicit("hosts-suffix"))
-        token = encode_token(invitation)
-        command = ["wesher", "join", f"--owner={describe_value(invitation.owners)}"]
-        outcome = host.run(command, token.encode(), CHANGE_TIMEOUT_S)
 
-        lacks_only_approval = "revoked the token that admitted" in outcome.errors
-        if outcome.status and not lacks_only_approval:
-            raise HostError(*explain_failed_join(outcome.error_lines, self.at))
+        how_to_start: Sequence[str] = ()  # only a host without systemd says that
+        try:
+            how_to_start = host.ask(Join(token=encode_token(invitation)), Done, CHANGE_TIMEOUT_S).warnings
+        except TooOld:
+            how_to_start = _run_join_command(host, invitation)
+        except Refused as error:
+            lacks_only_approval = error.refusal.is_about(Fault.TOKEN_REVOKED_HERE)
+            if not lacks_only_approval:
+                raise HostError(*self._explain_refusal(error.refusal)) from None
 
         facts = host.ask(GetFacts(), Facts)
-        if facts.running is None:  # without systemd, `join` says how to start it
-            raise HostError(
-                *outcome.output.decode(errors="replace").splitlines(), "once wesher runs, repeat this command"
-            )
+        if facts.running is None:
+            raise HostError(*how_to_start, "once wesher runs, repeat this command")
         return facts
+
+    def _explain_refusal(self, refusal: Refusal) -> list[str]:
+        """Return the lines about a failed join. A host that reaches no node advises a new token, but our user has never
+        handled one, so that fix is replaced."""
+        if refusal.is_about(Fault.NO_CONTACT_ANSWERS, Fault.NO_PRIVATE_CONTACT_ANSWERS):
+            opening = "if the node has another, public address, pass it to --at; otherwise"
+            if self.at:
+                opening = "if --at is right,"
+            fix = (
+                f"{opening} check the firewalls at both ends. To see which ports to open, run this on that node: "
+                "sudo wesher check"
+            )
+        elif refusal.is_about(Fault.NO_ROUTE_TO_CONTACTS):
+            fix = "pass --at with an address of a node that this host has a route to"
+        else:
+            return [*refusal.details, refusal.text]
+        return [*refusal.details, refusal.cause, fix]
 
     def _send_settings(self, host: Host, facts: Facts) -> None:
         """Send a host its settings from the file, and its identity: its owners, overlay net, address and name."""
@@ -115,8 +134,8 @@ class Joining:
     def check(self, host: Host) -> Facts:
         """Return a node's facts. Raises HostError unless the node is ready to be approved.
 
-        It must run with the file's name, owners and overlay net, and without `unsigned=all`. If it is a new
-        host, it must also run with the file's access rules.
+        It must run with the file's name, owners and overlay net, and without `unsigned=all`. If it is a new host,
+        it must also run with the file's access rules.
         """
         inventory = self.file.inventory
         facts = check_name(host, await_start(host))
@@ -147,27 +166,16 @@ class Joining:
         return facts
 
 
-def explain_failed_join(errors: Iterable[str], at: str) -> Iterator[str]:
-    """Yield the `errors` of `wesher join`. It advises a new token if it can't reach a node, but our user has never
-    handled one, so that fix is replaced. `at` is the value of --at."""
-    for line in errors:
-        cause, _, advice = line.partition("); ")
-        fix = _find_join_fix(cause, at)
-        if fix and "token" in advice:
-            yield f"{cause})"
-            yield fix
-        else:
-            yield line
+def _run_join_command(host: Host, invitation: Invitation) -> list[str]:
+    """Run `wesher join` on a host that doesn't know the request Join, and return the lines of its output.
 
-
-def _find_join_fix(cause: str, at: str) -> str | None:
-    """Return our own fix if the `cause` of a failed join is that no node could be reached."""
-    if "no node responded (" in cause:
-        opening = "if --at is right," if at else "if the node has another, public address, pass it to --at; otherwise"
-        return (
-            f"{opening} check the firewalls at both ends. To see which ports to open, run this on that node: "
-            "sudo wesher check"
-        )
-    if "route to any node" in cause:
-        return "pass --at with an address of a node that this host has a route to"
-    return None
+    The command also fails on a node whose token was revoked, although that only lacks an approval. So this raises
+    HostError unless the host is in contact with the mesh all the same.
+    """
+    command = ["wesher", "join", f"--owner={describe_value(invitation.owners)}"]
+    outcome = host.run(command, encode_token(invitation).encode(), CHANGE_TIMEOUT_S)
+    if outcome.status:
+        node = host.ask(GetFacts(), Facts).running
+        if node is None or node.is_approved or not node.members or set(node.owners) != set(invitation.owners):
+            raise host.explain(outcome, "it could not join")
+    return outcome.output.decode(errors="replace").splitlines()

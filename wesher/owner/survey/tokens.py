@@ -13,11 +13,11 @@ from wesher.common.config.options import parse_shared_contact
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Running
+from wesher.common.rpc.protocol import Invite, Running, Token
 from wesher.owner.fleet import census
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError, TooOld
 from wesher.owner.signing.record import OwnerRecord
 
 _MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much of the end of a node's output
@@ -82,12 +82,17 @@ class Inviter:
 
 def _request_invitation(host: Host, at: str) -> Invitation:
     """Have a node make a token, with `at` as its public address unless that is empty. Raises HostError."""
-    options = [f"--at={at}"] if at else []
-    output = host.run_ok(["wesher", "invite", *options], timeout_s=TEST_TIMEOUT_S).output
     try:
-        return decode_token(output[-_MAX_TOKEN_OUTPUT_BYTES:].decode("latin-1"))
+        text = host.ask(Invite(at=at), Token, TEST_TIMEOUT_S).text
+    except TooOld:
+        options = [f"--at={at}"] if at else []
+        output = host.run_ok(["wesher", "invite", *options], timeout_s=TEST_TIMEOUT_S).output
+        text = output[-_MAX_TOKEN_OUTPUT_BYTES:].decode(errors="replace")
+
+    try:
+        return decode_token(text)
     except ValueError:
-        raise HostError("it has printed no token") from None
+        raise HostError("it has sent no token") from None
 
 
 def _check_ports(invitation: Invitation, file_settings: Settings) -> None:

@@ -60,7 +60,7 @@ _GUESTS_FILE: Final = "./guests.conf"
 _LOCK_FILE: Final = "lock"
 _OWN_UNIT: Final = "wesher"
 
-_SIMULATED_REQUESTS: Final = (protocol.GetHealth, protocol.AskMembers)
+_SIMULATED_REQUESTS: Final = (protocol.Invite, protocol.Join, protocol.GetHealth, protocol.AskMembers)
 
 _T = TypeVar("_T")
 
