@@ -16,6 +16,7 @@ import base64
 import hashlib
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
@@ -44,6 +45,15 @@ _CHECKSUM_BYTES: Final = 4
 _MAX_CHARS: Final = 4096  # a token with five contacts and the longest names needs 2100
 _NOISE: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
 """Terminal escape sequences, and every character that can't be part of a token."""
+
+_MAX_TRIES: Final = 100  # places in one text at which a token may begin
+
+_HYPHENS: Final = dict.fromkeys("\N{HYPHEN}\N{NON-BREAKING HYPHEN}\N{MINUS SIGN}", "-")
+_DASHES: Final = [
+    str.maketrans(_HYPHENS | {"\N{EN DASH}": en_dash, "\N{EM DASH}": em_dash})
+    for en_dash, em_dash in (("--", "--"), ("-", "--"), ("--", "---"))
+]
+"""What programs replace with dashes. They don't agree, so the checksum decides."""
 
 
 class TokenContact(NamedTuple):
@@ -125,24 +135,26 @@ def _list_contact_fields(name: str, address: str, port: int) -> list[str | int]:
 
 def is_token(text: str) -> bool:
     """Return whether `text` starts like a token of any version. No host name does, because of the underscore."""
-    return re.match(r"\s*wesher[0-9]+_", text) is not None
+    return re.match(r"\s*[Ww]esher[0-9]+_", text) is not None
 
 
 def decode_token(text: str) -> Invitation:
     """Decode the first complete token in `text`, or raise ValueError with a message for the user.
 
     The token may be surrounded by other text, and survives what mail and chat programs do to it: line breaks, quotes,
-    colours, and an em dash in place of two hyphens.
+    colours, a capital at the start, and typographic dashes in place of hyphens.
     """
-    characters = _NOISE.sub("", text.replace("\N{EM DASH}", "--"))
-    for after_prefix in characters.split(_PREFIX)[1:]:
-        try:
-            return _parse_invitation(_unpack(after_prefix))
-        except (TypeError, ValueError, RecursionError, msgpack.UnpackException):
-            continue
+    is_intact = False
+    for dashes in _DASHES:
+        characters = _NOISE.sub("", text.translate(dashes))
+        for after_prefix in re.split(f"(?i){_PREFIX}", characters, maxsplit=_MAX_TRIES)[1:]:
+            with suppress(TypeError, ValueError, RecursionError, msgpack.UnpackException):
+                fields = _unpack(after_prefix)
+                is_intact = True
+                return _parse_invitation(fields)
 
-    prefixes = re.findall(r"wesher[0-9]+_", characters)
-    if _PREFIX in prefixes:
+    prefixes = re.findall(r"wesher[0-9]+_", characters.lower())
+    if _PREFIX in prefixes and not is_intact:
         raise ValueError("the token is incomplete; copy the line again, from wesher1_ to its end")
     if prefixes:
         raise ValueError("this token needs a newer wesher; install the version that the other nodes run")

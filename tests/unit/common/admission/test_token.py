@@ -130,7 +130,7 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
     assert decode_token(seal(VALID)).overlay_net == "10.88.0.0/16"
     changed = [*VALID]
     changed[field] = value
-    with pytest.raises(ValueError, match="the token is incomplete"):
+    with pytest.raises(ValueError, match="needs a newer wesher"):
         decode_token(seal(changed))
 
 
@@ -138,7 +138,7 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
 def test_an_invalid_name_for_the_new_node_is_refused(name):
     """It becomes a line of a file that a shell may read."""
     assert decode_token(seal([*VALID, "web1"])).node_name == "web1"
-    with pytest.raises(ValueError, match="the token is incomplete"):
+    with pytest.raises(ValueError, match="needs a newer wesher"):
         decode_token(seal([*VALID, name]))
 
 
@@ -153,5 +153,5 @@ def test_an_invalid_name_for_the_new_node_is_refused(name):
 @example(dict.fromkeys("abcdefghijk"))  # as many keys as a token has items
 def test_any_other_content_is_refused(content):
     """No content causes another error."""
-    with pytest.raises(ValueError, match="the token is incomplete"):
+    with pytest.raises(ValueError, match="needs a newer wesher"):
         decode_token(seal(content))
