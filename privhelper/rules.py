@@ -146,7 +146,8 @@ def list_allowed_ips(pinned: Pinned, peer: Peer) -> list[Network]:
 
 def list_access_patterns(pinned: Pinned, peer: Peer) -> set[str]:
     """Return the patterns of --allow whose rights the accepted `peer` has."""
-    return {rule.pattern for rule in pinned.allow if matches_name(rule.names, peer.name)}
+    patterns = {rule.pattern for rule in pinned.allow}  # many rules may share a long one
+    return {pattern for pattern in patterns if matches_name(pattern.split("+"), peer.name)}
 
 
 def matches_name(patterns: Collection[str], name: str) -> bool:

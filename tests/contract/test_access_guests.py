@@ -11,7 +11,7 @@ import pytest
 from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import GOSSIP_PORT, Bench, bench, carries
 from wesher.common.config.guests import MAX_GUESTS, GuestAddress, parse_guests
-from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES
+from wesher.common.config.options import MAX_ACCESS_RULES
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.wireguard import access_table
 
@@ -107,12 +107,17 @@ def test_the_largest_table_with_guests_replaces_another(bench: Bench, monkeypatc
     nets = [IPv4Network(f"172.27.{number}.0/24") for number in range(MAX_ACCEPTED_ROUTES)]
     bench.pinned = replace(bench.pinned, accept_routes=tuple(map(AcceptedSubnet, nets)))
 
-    for first, guest_count in ((10000, MAX_GUESTS - 1), (20000, MAX_GUESTS)):
+    for first, guest_count in ((10000, MAX_GUESTS - 1), (20050, MAX_GUESTS)):
         bench.guests = make_guests(guest_count, nets)
         rules = []
         for number in range(MAX_ACCESS_RULES):
-            starts = (first + 100 * number + 10 * index for index in range(MAX_PORT_RANGES))
+            starts = (first + 100 * number + 10 * index for index in range(9))
             ports = "+".join(f"{start}-{start + 5}" for start in starts)
             rules.append(f"g*+x{number}+node{first + number}:{bench.locate('db1')}:{ports}")
         bench.start(",".join(rules))
         assert [bench.arrives(ANNA, first + offset) for offset in (75, 76, 100)] == [True, False, False]
+        last = first + 100 * (MAX_ACCESS_RULES - 1)
+        bench.others.inside.ip(f"address replace {bench.guests[-16].address} dev cable")
+        bench.host.inside.ip(f"route replace {bench.guests[-16].address} dev wg9")
+        assert [bench.arrives(str(bench.guests[-16].address), last + offset) for offset in (85, 86)] == [True, False]
+        assert bench.list_access_table().count("chain rules_") == 64, "those of the earlier table are gone"

@@ -479,12 +479,13 @@ def test_a_start_removes_a_copy_that_a_saved_ruleset_has_left(bench: Bench) -> N
 
 def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     ranges = "+".join(f"{100 * number + 1}-{100 * number + 9}" for number in range(MAX_PORT_RANGES))
+    port_lists = [ranges, *(str(30000 + number) for number in range(1, MAX_ACCESS_RULES))]
     first = bench.pinned.overlay_net[NUMBERS["web1"]]
-    rules = ",".join(f"{'.' * (62 - number)}*:[{bench.locate('db1')}]:{ranges}" for number in range(MAX_ACCESS_RULES))
+    rules = ",".join(f"{number:.>62}*:[{bench.locate('db1')}]:{ports}" for number, ports in enumerate(port_lists))
     subnets = (AcceptedSubnet(ip_network(f"fd01:{number}::/64"), ()) for number in range(MAX_ACCEPTED_ROUTES))
     bench.pinned = replace(bench.pinned, accept_routes=tuple(subnets))
     sets = bench.start_with(rules)
     patterns = [rule.pattern for rule in parse_access_rules(rules)]
     for number in reversed(range(4000)):
-        sets.grant(first + number, patterns)
-    assert [bench.arrives("web1", port) for port in (709, 710)] == [True, False]
+        sets.grant(first + number, patterns if number == 0 else patterns[:4])
+    assert [bench.arrives("web1", port) for port in (709, 710, 30255, 30256)] == [True, False, True, False]

@@ -48,7 +48,7 @@ def test_a_second_token_replaces_the_settings_of_the_first(tmp_path: Path) -> No
     with (tmp_path / "helper.env").open("a") as file:
         file.write("WESHER_MTU=1400\n")
     (tmp_path / "helper.env").chmod(0o640)
-    os.symlink("/etc/passwd", tmp_path / "helper.env.new")  # of another program; it is replaced, not followed
+    os.symlink("/etc/passwd", tmp_path / "helper.env.wesher-new")  # of another program; it is replaced, not followed
     assert join(tmp_path, replace(TOKEN, overlay_net="10.0.0.0/8", hosts_suffix="lab")).returncode == 0
     assert read_lines(tmp_path / "helper.env") == {"WESHER_HOSTS_SUFFIX=lab", "WESHER_MTU=1400"}
     assert (tmp_path / "helper.env").stat().st_mode & 0o777 == 0o640

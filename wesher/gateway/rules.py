@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final, NamedTuple
 
@@ -92,6 +93,8 @@ TCP and UDP have a rule each, because Linux 7 rejects what nft 1.0.6 generates f
 
 _CLAMP_MSS: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
 """Hosts on either side don't know the tunnel's MTU, and firewalls often drop the ICMP errors that would tell them."""
+
+_MAX_GUESTS_IN_RULE: Final = 16  # more of them get a named set
 
 
 class Overlay(NamedTuple):
@@ -196,7 +199,7 @@ def build_table(
         _Chain("leaving", leaving, "nat hook postrouting priority srcnat"),
         *_list_optional_chains(family, forwarding, translated),
     ]
-    return build_table_removal(version) + _format_table(family, chains)
+    return build_table_removal(version) + _format_table(family, chains, _list_shared_sets(family, forwarding))
 
 
 def build_table_removal(version: int) -> str:
@@ -294,9 +297,9 @@ def _list_answering_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
         yield f"jump {chain}_answers"
 
 
-def _format_table(family: str, chains: Iterable[_Chain]) -> str:
-    """Return the table with these chains in nft's syntax."""
-    lines = [f"table {family} {TABLE} {{"]
+def _format_table(family: str, chains: Iterable[_Chain], sets: Iterable[str]) -> str:
+    """Return the table with these chains and definitions of sets in nft's syntax."""
+    lines = [f"table {family} {TABLE} {{", *(f"  {definition}" for definition in sets)]
     for chain in chains:
         lines.append(f"  chain {chain.name} {{")
         if chain.type:
@@ -500,14 +503,17 @@ def _list_access_rules(
     icmp = "icmp" if family == "ip" else "icmpv6"
     yield f"fib {server_address} type local {icmp} type {ping} return"
 
+    guests_by_pattern = _select_named_guests(guests, access_rules)
     for rule in access_rules:
-        named_guests = [guest for guest in guests if select_rules(guest, [rule])]
+        named_guests = guests_by_pattern[rule.pattern]
         if not named_guests:
             continue
         if rule.destination is not None and get_family(rule.destination.version) != family:
             continue
 
-        match = f"{family} {guest_address} {_format_addresses(named_guests)}"
+        is_shared = len(named_guests) > _MAX_GUESTS_IN_RULE
+        addresses = f"@{_name_shared_set(rule.pattern)}" if is_shared else _format_addresses(named_guests)
+        match = f"{family} {guest_address} {addresses}"
         if rule.destination is not None:
             match += f" {family} {server_address} {rule.destination}"
         if rule.ports:
@@ -515,6 +521,25 @@ def _list_access_rules(
             match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ports)}"
         yield f"{match} return"
     yield "drop"
+
+
+def _select_named_guests(guests: Sequence[Guest], access_rules: Iterable[AccessRule]) -> dict[str, list[Guest]]:
+    """Return the guests that each of the rules' patterns names."""
+    rules = {rule.pattern: rule for rule in access_rules}
+    return {pattern: [guest for guest in guests if select_rules(guest, [rule])] for pattern, rule in rules.items()}
+
+
+def _list_shared_sets(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the definition of a set for each pattern that names many guests, so that its rules needn't list them."""
+    access_rules = [rule for rules in _name_access_chains(forwarding).values() for rule in rules]
+    address_type = "ipv4_addr" if family == "ip" else "ipv6_addr"
+    for pattern, guests in _select_named_guests(forwarding.guests, access_rules).items():
+        if len(guests) > _MAX_GUESTS_IN_RULE:
+            yield f"set {_name_shared_set(pattern)} {{ type {address_type}; elements = {_format_addresses(guests)}; }}"
+
+
+def _name_shared_set(pattern: str) -> str:
+    return f"guests_{sha256(pattern.encode()).hexdigest()}"
 
 
 def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:

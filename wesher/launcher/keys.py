@@ -173,7 +173,7 @@ def _create_node_key(path: str, key_to_adopt: bytes) -> bytes:
     """Save and return `key_to_adopt`, or a new key if that is empty, and warn that an owner must approve it."""
     key = key_to_adopt or make_node_key()
     try:
-        write_file(path, encode_node_key(key), overwrite=False)
+        write_file(path, encode_node_key(key), temporary=f"{path}.new", overwrite=False)
     except OSError as error:
         raise LaunchError(
             f"node key {path} cannot be written: {error.strerror}; fix that, or choose another --key-dir"

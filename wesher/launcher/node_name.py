@@ -52,7 +52,7 @@ def record_name(key_dir: str, interface: str, name: str, *, is_approved: bool = 
 
             record = RecordedName(name, is_approved)
             if read_record(key_dir, interface) != record:
-                write_file(path, _encode_record(record))
+                write_file(path, _encode_record(record), temporary=f"{path}.new")
     except OSError as error:
         messages.warn(
             f"cannot record this node's name in {path}: {error.strerror}; fix that before you rename the host"

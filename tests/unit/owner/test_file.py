@@ -169,7 +169,9 @@ def test_a_string_that_looks_like_a_header_cannot_redirect_an_edit(desk: Desk) -
     desk.own("db1")
     desk.add_new_host("web1")
     desk.append('''[evil]\nallow = []\nmust-deny = ["""a\\\n[web1]#"""]\n[web1]\nallow = []''')
-    assert (desk.run("owners list").status, desk.run("add web1").status, desk.network.log) == (0, 1, [])
+    desk.succeed("add web1")
+    tables = tomllib.loads(desk.file.read_text())
+    assert (tables["evil"], tables["web1"]) == ({"allow": [], "must-deny": ["a[web1]#"]}, {"allow": [], "ssh": "web1"})
 
 
 @pytest.mark.parametrize("command", ["revoke web1", "remove web1"])

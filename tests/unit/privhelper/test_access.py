@@ -13,7 +13,7 @@ from privhelper.protocol import Op, Topic
 from privhelper.rules import list_access_patterns
 from tests.unit.privhelper.helper_with_fakes import LINGER_S, OWNED, A, B, Helper, by_token, peer, signed
 from wesher.agent.helper.client import PinnedPolicy
-from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
+from wesher.common.config.options import MAX_ACCESS_RULES, parse_access_rules
 
 RULED = replace(OWNED, static_addresses=True, allow=parse_access_rules("web*:5432,admin*:22,web*:80"))
 HERE, THERE = A.overlay_addr, B.overlay_addr
@@ -78,9 +78,15 @@ def test_a_tokens_node_has_the_rights_of_its_name() -> None:
 
 
 def test_the_agent_learns_even_the_longest_rules() -> None:
-    ranges = "+".join(["10000-20000"] * MAX_PORT_RANGES)
-    rules = parse_access_rules(",".join(f"{chr(92) * 62}{number}:{ranges}" for number in range(MAX_ACCESS_RULES)))
-    assert PinnedPolicy.from_json(Helper(replace(OWNED, allow=rules)).send(Op.READ, Topic.GREETING, 0)).allow == rules
+    ranges = "+".join(["10000-20000"] * 32)
+    rules = parse_access_rules(
+        ",".join(f"{chr(92) * 61}{number}:{ranges}+{number + 1}" for number in range(MAX_ACCESS_RULES))
+    )
+    helper = Helper(replace(OWNED, allow=rules))
+    greeting = b""
+    while chunk := helper.send(Op.READ, Topic.GREETING, len(greeting)):
+        greeting += chunk
+    assert (len(rules), PinnedPolicy.from_json(greeting).allow) == (MAX_ACCESS_RULES, rules)
 
 
 @pytest.mark.parametrize(("port", "is_covered"), [(21, False), (22, True), (25, True), (26, False), (80, True)])

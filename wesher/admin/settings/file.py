@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 
-from wesher.common.host.files import prepare_file, read_text, sync_directory, umask, write_file
+from wesher.common.host.files import name_temporary, prepare_file, read_text, sync_directory, umask, write_file
 from wesher.common.output.messages import warn
 from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
 
@@ -98,7 +98,7 @@ class SettingsFile:
         """Put the previous file back. The trial stays open, in case we are killed before the service has restarted."""
         if os.path.exists(self.path) and os.path.samefile(self._previous, self.path):
             return
-        temporary = f"{self.path}.new"
+        temporary = name_temporary(self.path)
         with suppress(FileNotFoundError):
             os.unlink(temporary)
         os.link(self._previous, temporary)

@@ -77,7 +77,7 @@ class IdentityRecord(NamedTuple):
         with act_as_owner(self.key_dir):
             os.link(self.key_file, self._old_key_file, follow_symlinks=False)
             sync_directory(self.key_dir)
-            write_file(self.key_file, content)
+            write_file(self.key_file, content, temporary=f"{self.key_file}.new")
 
     def restore_old_key(self) -> None:
         """Undo `install_key`, if that has happened. This needs no free space."""

@@ -120,18 +120,27 @@ def _parse_assignment(word: str) -> _Assignment:
 
 def find_setting(name: str) -> Option:
     """Return the option called `name`. Raises ValueError unless `wesher set` can change it."""
-    if name in _REFUSALS:
-        raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
+    check_is_settable(name)
     if name in SETTABLE:
         return SETTABLE[name]
 
     from difflib import get_close_matches  # noqa: PLC0415 - every start of the service imports this module
 
-    spelling = name.lower().removeprefix("wesher_").replace("_", "-")
-    spelling = _TAILSCALE_NAMES.get(spelling, spelling)
-    similar_names = get_close_matches(spelling, SETTABLE, n=1)
+    similar_names = get_close_matches(respell_setting(name), SETTABLE, n=1)
     fix = f"did you mean {similar_names[0]}?" if similar_names else "`wesher set --help` lists them"
     raise ValueError(f"there is no setting {name!r}; {fix}")
+
+
+def check_is_settable(name: str) -> None:
+    """Raise ValueError if `name` is one of the options that `wesher set` refuses to change."""
+    if name in _REFUSALS:
+        raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
+
+
+def respell_setting(name: str) -> str:
+    """Return what the setting is called that somebody means who writes its variable, or its name in Tailscale."""
+    spelling = name.lower().removeprefix("--").removeprefix("wesher_").replace("_", "-")
+    return _TAILSCALE_NAMES.get(spelling, spelling)
 
 
 def is_list(option: Option) -> bool:

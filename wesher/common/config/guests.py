@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import cache
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
@@ -78,11 +79,12 @@ def leave_out_guests(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]
     """Return the rules as they apply to nodes, which gain nothing by taking a guest's name. A rule that only names
     guests keeps its place, and names nobody."""
     guest_names = {guest.name for guest in guests}
-    node_rules = []
-    for rule in rules:
-        node_names = [name for name in rule.names if name not in guest_names]
-        node_rules.append(rule._replace(pattern="+".join(node_names)))
-    return tuple(node_rules)
+
+    @cache  # many rules may share a long pattern
+    def keep_nodes(pattern: str) -> str:
+        return "+".join(name for name in pattern.split("+") if name not in guest_names)
+
+    return tuple(rule._replace(pattern=keep_nodes(rule.pattern)) for rule in rules)
 
 
 def select_guest_nets(subnets: Iterable[Network], guests: Sequence[GuestAddress]) -> list[Network]:

@@ -81,10 +81,10 @@ def _check_unsigned(options: StartOptions) -> Iterator[str]:
 
 
 def _check_access_rules(options: StartOptions) -> Iterator[str]:
-    for rule in options.allow:
-        if rule == NOBODY:
-            continue
-        for pattern in rule.names:
+    for names in dict.fromkeys(rule.pattern for rule in options.allow if rule != NOBODY):
+        for pattern in names.split("+"):
+            if re.fullmatch(r"[0-9.]+/[0-9]+", pattern):
+                yield f"'{pattern}' is not the name of a node; rules admit devices by name, and not by address"
             if not NAME_PATTERN.fullmatch(pattern):
                 yield f"'{pattern}' is not the name of a node; use NAME or NAME:PORT, as in web*:80+443"
 

@@ -13,13 +13,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from itertools import combinations
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
+from itertools import chain, combinations
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
 from privhelper.options import AcceptedSubnet, AccessRule
-from wesher.common.config.guests import GuestAddress, leave_out_guests, parse_guests
+from wesher.common.config.guests import parse_guests
 from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.wire.endpoint import Endpoint
@@ -40,11 +41,14 @@ FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
 MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
 MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
 
-MAX_ACCESS_RULES: Final = 16
-MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; the helper tries each for every peer
-_MAX_NAMES_WITH_GUESTS: Final = 4000  # the helper never sees those of guests
-_MAX_ACCESS_CHARS: Final = 1 << 16  # Linux passes at most twice that in one variable
-MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
+MAX_ACCESS_RULES: Final = 256  # on one node; a packet is compared with each, until one admits it
+MAX_PORT_RANGES: Final = 256  # in one rule
+MAX_ACCESS_CHARS: Final = 120 << 10  # Linux passes at most 128 KiB in one variable or argument
+_MAX_SEPARATE_RULES: Final = 16  # beyond that, rules that differ only in their names are combined
+
+_NEXT_TARGET: Final = "//"
+"""Separates several targets of the same names, as in `anna+bob:22//192.168.7.5:443`. A release that doesn't know this
+refuses it, because it is neither a port nor a subnet."""
 
 NO_RULES: Final = "none"
 """The value of --allow that turns filtering on without allowing anything."""
@@ -134,13 +138,21 @@ def parse_overlay_net(text: str) -> Network:
 def parse_address_range(text: str) -> Network:
     """Return the address range of a token. Raises ValueError unless it is in CIDR notation, without a zone. The caller
     checks whether it is inside the overlay net."""
-    try:
-        addresses = ip_network(text)
-    except ValueError:
-        raise ValueError(f"'{text}' is not a valid range; use CIDR notation, such as 10.7.0.0/20") from None
+    addresses = _parse_network(text, "range", "10.7.0.0/20")
     if "%" in text:
         raise ValueError(f"'{text}' has a zone index; use a range without %")
     return addresses
+
+
+def _parse_network(text: str, kind: str, example: str) -> Network:
+    """Parse CIDR notation. Raises ValueError even for host bits, with which it may mean the host or its network."""
+    try:
+        interface = ip_interface(text)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid {kind}; use CIDR notation, such as {example}") from None
+    if int(interface.ip) != int(interface.network.network_address):
+        raise ValueError(f"'{text}' is not a valid {kind}, since it has host bits; use {interface.network}")
+    return interface.network
 
 
 def parse_overlay_addr(text: str) -> Address:
@@ -149,7 +161,8 @@ def parse_overlay_addr(text: str) -> Address:
     try:
         address = ip_address(text)
     except ValueError:
-        raise ValueError(f"'{text}' is not a valid IP address; use one inside the overlay net") from None
+        fix = "use it without the prefix length" if "/" in text else "use one inside the overlay net"
+        raise ValueError(f"'{text}' is not a valid IP address; {fix}") from None
     if "%" in text:
         raise ValueError(f"'{text}' has a zone index; use an address without %")
     return address
@@ -292,8 +305,9 @@ def parse_shared_contact(text: str) -> Contact:
     host, port = parse_contact(text)
     if "%" in host:
         raise ValueError("an address with a zone only works on one host")
-    if is_dns_name(host):
-        return Contact(host, port)
+    name = host.removesuffix(".")  # as in a DNS zone
+    if is_dns_name(name):
+        return Contact(name, port)
     return Contact(str(parse_advertise_addr(host)), port)
 
 
@@ -391,6 +405,8 @@ def _parse_owner_key(text: str) -> bytes:
 def describe_value(value: object) -> str:
     """Return the value of a pinned option as a user would write it, or "" if it is not set."""
     if isinstance(value, tuple):
+        if value and isinstance(value[0], AccessRule):
+            return format_access_rules(value)
         return ",".join(map(_describe_part, value))
     if value is None or value is False:
         return ""
@@ -406,19 +422,23 @@ def _describe_part(part: object) -> str:
             if not gateways:
                 return str(network)
             return f"{network}=" + "+".join(gateways)
-        case AccessRule():
-            return _describe_access_rule(part)
         case _:
             return str(part) or "all"  # see `parse_unsigned`
 
 
 def _describe_access_rule(rule: AccessRule) -> str:
     """Return the rule as NAMES[:DESTINATION][:PORTS]."""
-    fields = [rule.pattern or NO_RULES]
-    if rule.destination is not None:
-        fields.append(_describe_destination(rule.destination))
-    if rule.ports:
-        fields.append(join_ports(rule.ports))
+    names = rule.pattern or NO_RULES
+    target = _describe_target(rule.ports, rule.destination)
+    return f"{names}:{target}" if target else names
+
+
+def _describe_target(ports: Sequence[tuple[int, int]], destination: Network | None) -> str:
+    fields = []
+    if destination is not None:
+        fields.append(_describe_destination(destination))
+    if ports:
+        fields.append(join_ports(ports))
     return ":".join(fields)
 
 
@@ -504,10 +524,7 @@ def parse_subnets(text: str) -> tuple[Network, ...]:
 def parse_subnet(text: str) -> Network:
     """Return a network in which hosts can have addresses. Raises ValueError for anything else, or if host bits are
     set."""
-    try:
-        network = ip_network(text)
-    except ValueError:
-        raise ValueError(f"'{text}' is not a valid subnet; use CIDR notation, such as 192.168.7.0/24") from None
+    network = _parse_network(text, "subnet", "192.168.7.0/24")
     if "%" in text or any(network.overlaps(special) for special in NOT_HOSTS):
         raise ValueError(f"{network} cannot be a subnet route; use a subnet such as 192.168.7.0/24")
     return network
@@ -531,38 +548,56 @@ def parse_name_pattern(text: str) -> str:
 
 
 def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
-    """Parse rules such as `web*:5432,anna+bob:22+8000-8099,ci:192.168.7.0/24:443,backup1`, or `none`. If there are too
-    many, those that differ only in their names are combined. Raises ValueError if a rule is invalid, or if the
-    rules are still too many or too long."""
-    parts = (part.strip() for part in text.split(","))
-    rules = tuple(dict.fromkeys(parse_access_rule(part) for part in parts if part != NO_RULES))
+    """Parse rules such as `web*:5432,anna+bob:22+8000-8099,ci:192.168.7.0/24:443,backup1`, or `none`. If there are
+    many, those that differ only in their names are combined. Raises ValueError if a rule is invalid, or if the rules
+    are too many or too long."""
+    if len(text) > MAX_ACCESS_CHARS:
+        raise ValueError(
+            f"the rules are too long; they can take {MAX_ACCESS_CHARS >> 10} KiB, so use patterns such as web*"
+        )
+    items = (item.strip() for item in text.split(","))
+    rules = tuple(dict.fromkeys(rule for item in items if item != NO_RULES for rule in parse_rule_item(item)))
     if not rules:
         rules = (NOBODY,)
 
-    # Combine rules only if there are too many. All the names in a rule share one nftables set, which is empty for a
-    # moment when it changes. In a combined rule, a change for one name would thus briefly lock out the others too.
-    if len(rules) > MAX_ACCESS_RULES:
+    # Leave a few rules apart. All the names in a rule share one nftables set, which is empty for a moment when it
+    # changes. In a combined rule, a change for one name would thus briefly lock out the others too. Also leave rules
+    # apart that share a long list of names, which they could no longer do.
+    if len(rules) > _MAX_SEPARATE_RULES and _count_plain_chars(rules) <= MAX_ACCESS_CHARS:
         rules = _combine_rules(rules)
 
     if len(rules) > MAX_ACCESS_RULES:
-        raise ValueError(f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}")
-    if _count_names(rules) > _MAX_NAMES_WITH_GUESTS or len(text) > _MAX_ACCESS_CHARS:
-        raise ValueError("the rules are too long; use fewer names, and patterns such as web*")
+        raise ValueError(
+            f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}, and join ports with +"
+        )
     return rules
 
 
-def check_node_names(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]) -> None:
-    """Check how many nodes the rules name, not counting the `guests`. Raises ValueError if they are too many."""
-    if _count_names(leave_out_guests(rules, guests)) > MAX_ACCESS_NAMES:
-        raise ValueError(
-            f"the rules are too long; name at most {MAX_ACCESS_NAMES} nodes, and use patterns such as web*"
-        )
+def format_access_rules(rules: Sequence[AccessRule]) -> str:
+    """Return the value of --allow. If the rules are too long one by one, each list of names is only written once, with
+    all its targets."""
+    if _count_plain_chars(rules) <= MAX_ACCESS_CHARS:
+        return ",".join(map(_describe_access_rule, rules))
+
+    port_lists: dict[str, dict[Network | None, list[tuple[tuple[int, int], ...]]]] = {}
+    for pattern, ports, destination in rules:
+        port_lists.setdefault(pattern, {}).setdefault(destination, []).append(ports)
+
+    items = []
+    for pattern, port_lists_by_destination in port_lists.items():
+        targets = []
+        for destination, lists in port_lists_by_destination.items():
+            ranges = list(dict.fromkeys(chain.from_iterable(lists))) if all(lists) else []  # no ports means all
+            for start in range(0, len(ranges) or 1, MAX_PORT_RANGES):
+                targets.append(_describe_target(ranges[start : start + MAX_PORT_RANGES], destination))
+        is_all_open = "" in targets
+        items.append((pattern or NO_RULES) if is_all_open else f"{pattern}:{_NEXT_TARGET.join(targets)}")
+    return ",".join(items)
 
 
-def _count_names(rules: Iterable[AccessRule]) -> int:
-    """Return how many names the rules have. Several rules with the same list of names count only once."""
-    name_lists = {tuple(rule.names) for rule in rules if rule.pattern}
-    return sum(len(names) for names in name_lists)
+def _count_plain_chars(rules: Iterable[AccessRule]) -> int:
+    """Return how long the rules are if each is written with its names."""
+    return sum(len(rule.pattern) + len(_describe_target(rule.ports, rule.destination)) + 2 for rule in rules)
 
 
 def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
@@ -579,36 +614,62 @@ def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
     return tuple(combined_rules)
 
 
-# The parts of an access rule. Colons separate them, so an IPv6 destination needs brackets.
-_RULE_NAMES: Final = r"(?P<names>[^:]*)"  # everything up to the first colon
+# What follows the names in an access rule. Colons separate the parts, so an IPv6 destination needs brackets.
 _RULE_IPV6: Final = r"\[(?P<ipv6>.+)\]"  # anything in brackets
 _RULE_IPV4: Final = r"(?P<ipv4>[0-9]+\.[^:]*)"  # starts with a number and a dot, which tells it from a port
 _RULE_DESTINATION: Final = f"(?:{_RULE_IPV6}|{_RULE_IPV4})"
 _RULE_PORTS: Final = r"(?P<ports>.*)"  # everything that remains
-_RULE_SYNTAX: Final = f"{_RULE_NAMES}(?::{_RULE_DESTINATION})?(?::{_RULE_PORTS})?"  # NAMES[:DESTINATION][:PORTS]
+_RULE_TARGET: Final = f"(?::{_RULE_DESTINATION})?(?::{_RULE_PORTS})?"  # [:DESTINATION][:PORTS]
+
+_PORT_HINTS: Final = (
+    (r"\*|any|all", "for every port, leave out the colon and what follows it"),
+    (r"icmp.*|ping", "every node answers pings, so they need no rule"),
+    (r".*(?:tcp|udp).*", "leave out the protocol, because a port is open for both TCP and UDP"),
+    (r"[0-9]+(?::|\.\.)[0-9]+", "use a dash for a range, as in 8000-8099"),
+    (r"[a-z0-9]*:[a-f0-9]*:.*", "an IPv6 destination needs brackets, as in ci:[fd00::/64]:443"),
+    (r"[a-z][^:]*:.*", "a rule is NAMES:PORTS, and names a group of the mesh file as in @admins:22"),
+)
+"""The fixes for ports as other firewalls have them, by a pattern for all of the text."""
+
+
+def parse_rule_item(text: str) -> list[AccessRule]:
+    """Parse an item of --allow, which is one rule, or several with the same names. Raises ValueError if it is
+    invalid."""
+    names, colon, targets = text.partition(":")
+    pattern = _parse_rule_names(names)
+    return [_parse_target(pattern, colon + target) for target in targets.split(_NEXT_TARGET)]
 
 
 def parse_access_rule(text: str) -> AccessRule:
     """Parse NAMES[:DESTINATION][:PORTS], such as `anna+bob:22`, `ci:192.168.7.0/24:443` or `ci:[fd00::/64]`. Raises
     ValueError if a part is invalid."""
-    parts = re.fullmatch(_RULE_SYNTAX, text, re.DOTALL)
-    assert parts is not None  # noqa: S101 - every part is optional
+    names, colon, target = text.partition(":")
+    return _parse_target(_parse_rule_names(names), colon + target)
 
-    names = parts["names"].split("+")
+
+@lru_cache(maxsize=64)  # a large group is in the rules of many nodes
+def _parse_rule_names(text: str) -> str:
+    names = text.split("+")
     # Refuse a name that looks like ports. The typo `web*:80,443` would be two rules, and open all ports to a node 443.
-    if any(re.fullmatch(r"[0-9-]+", name) for name in names):
-        raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
+    for name in names:
+        if re.fullmatch(r"[0-9-]+", name):
+            raise ValueError(f"'{name}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
+    return "+".join(dict.fromkeys(parse_name_pattern(name).lower() for name in names))
+
+
+def _parse_target(pattern: str, text: str) -> AccessRule:
+    parts = re.fullmatch(_RULE_TARGET, text, re.DOTALL)
+    assert parts is not None  # noqa: S101 - the text is empty or starts with a colon
 
     port_ranges: tuple[tuple[int, int], ...] = ()
     if parts["ports"] is not None:
         port_ranges = tuple(_parse_port_range(ports) for ports in parts["ports"].split("+"))
     if len(port_ranges) > MAX_PORT_RANGES:
-        raise ValueError(f"'{text}' has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
+        raise ValueError(f"a rule has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
 
-    unique_names = dict.fromkeys(parse_name_pattern(name).lower() for name in names)
     destination = parts["ipv6"] or parts["ipv4"]
     subnet = None if destination is None else parse_subnet(destination)
-    return AccessRule("+".join(unique_names), port_ranges, subnet)
+    return AccessRule(pattern, port_ranges, subnet)
 
 
 def is_open_to(rule: AccessRule, address: Address | None, port: int | None = None) -> bool:
@@ -626,7 +687,10 @@ def _parse_port_range(text: str) -> tuple[int, int]:
         last = parse_port(last_text) if dash else first
         if first <= last:
             return first, last
-    raise ValueError(f"'{text}' is not a valid port or range; use 1 to 65535, as in 22 or 8000-8099")
+
+    hints = (hint for pattern, hint in _PORT_HINTS if re.fullmatch(pattern, text.lower()))
+    fix = next(hints, "use 1 to 65535, as in 22 or 8000-8099")
+    raise ValueError(f"'{text}' is not a valid port or range; {fix}")
 
 
 # The formatter would write each argument on its own line.

@@ -19,7 +19,6 @@ from wesher.common.config.options import (
     Contact,
     MetricsEndpoint,
     Route,
-    check_node_names,
     check_subnets,
 )
 
@@ -198,7 +197,6 @@ def _check_pinned_options(options: StartOptions) -> None:
 
     _check_names_are_authenticated(options)
     _check_guests(options)
-    check_node_names(options.allow, options.guests)
 
 
 def _check_routed_subnets(options: StartOptions) -> None:

@@ -51,11 +51,18 @@ def open_regular_file(path: str, flags: int, mode: int = 0o600) -> int:
     return fd
 
 
+def name_temporary(path: str) -> str:
+    """Return where a file's next version is written. Whatever has that name is deleted, so it is one that nobody would
+    give to a draft of their own. It is always the same, so that a killed process leaves only one file behind."""
+    return f"{path}.wesher-new"
+
+
 def write_file(
     path: str,
     content: bytes,
     *,
     mode: int | None = None,
+    owner: tuple[int, int] | None = None,
     temporary: str = "",
     durable: bool = True,
     overwrite: bool = True,
@@ -64,13 +71,14 @@ def write_file(
     """Write a file atomically, even if the process is killed. Raises OSError if any step fails.
 
     mode         the default is private, and needs no chmod, which the agent's sandbox forbids
-    temporary    the name until the file is complete; the default is PATH.new
+    owner        the ids of the user and the group, as for `os.chown`
+    temporary    the name until the file is complete; see `name_temporary` for the default
     durable      sync the file and its directory, so that it survives a power failure
     overwrite    if False, an existing file raises FileExistsError
     locked       leave the file open and write-locked for the life of this process, across exec
     """
-    temporary = temporary or f"{path}.new"
-    with _stage(temporary, content, mode=mode, durable=durable, locked=locked):
+    temporary = temporary or name_temporary(path)
+    with _stage(temporary, content, mode=mode, owner=owner, durable=durable, locked=locked):
         if overwrite:
             os.rename(temporary, path)
         else:
@@ -97,7 +105,7 @@ def prepare_file(path: str, text: str, *, mode: int = 0o644, owner: int | None =
         mode = existing.st_mode & 0o777
         uid_and_gid = (existing.st_uid, existing.st_gid)
 
-    temporary = f"{path}.new"
+    temporary = name_temporary(path)
     with _stage(temporary, text.encode("utf-8", "surrogateescape"), mode=mode, owner=uid_and_gid):
         yield partial(os.rename, temporary, path)
 

@@ -62,7 +62,7 @@ _PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
 
 # Their values
 _REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps the first four 32-bit registers
-_DROP, _ACCEPT, _GOTO, _RETURN = 0, 1, -4, -5
+_DROP, _ACCEPT, _JUMP, _GOTO, _RETURN = 0, 1, -3, -4, -5
 _SET_INTERVAL, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x10, 0x20
 _SET_ELEM_INTERVAL_END = 1
 _DYNSET_OP_UPDATE = 1
@@ -584,6 +584,10 @@ def leave_chain() -> bytes:
 
 def count_and_drop() -> bytes:
     return _expression("counter") + _decide(_DROP)
+
+
+def jump(chain: str) -> bytes:
+    return _decide(_JUMP, encode_text(_VERDICT_CHAIN, chain))
 
 
 def go_to(chain: str) -> bytes:

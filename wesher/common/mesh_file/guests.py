@@ -29,6 +29,7 @@ from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
+from wesher.common.mesh_file.syntax import NEWER_WESHER
 
 SERVING_KEYS: Final = ("guest-net", "guest-endpoint", "guest-key")
 GUEST_KEYS: Final = ("guest-of", "public-key", "address", "names", "exit", "expires")
@@ -217,14 +218,18 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
     for key, value in table.items():
         with locate(name, key):
             if key not in GUEST_KEYS:
-                raise ValueError(f"a guest has only {', '.join(GUEST_KEYS)}; its rights come from the nodes' rules")
+                raise ValueError(
+                    f"a guest has only {', '.join(GUEST_KEYS)}, and no {key!r}; its rights come from the nodes' "
+                    f"rules{NEWER_WESHER}"
+                )
             if key in ("names", "exit") and not isinstance(value, bool):
-                raise ValueError(f"{key} must be true or false")
+                raise ValueError(f"{key} must be true or false, without quotes")
 
     with locate(name, "guest-of"):
-        via = _take_text(table, "guest-of")
-        if via not in nets:
-            raise ValueError(f"{via!r} is not a node with a guest-net and a guest-endpoint")
+        typed_via = _take_text(table, "guest-of")
+        via = typed_via if typed_via in nets else {node.lower(): node for node in nets}.get(typed_via.lower())
+        if via is None:
+            raise ValueError(f"{typed_via!r} is not a node with a guest-net and a guest-endpoint")
     with locate(name, "public-key"):
         public_key = parse_guest_key(_take_text(table, "public-key"))
     with locate(name, "address"):
@@ -246,8 +251,10 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
 def _parse_address(text: str, net: IPv4Network) -> IPv4Address:
     """Parse a guest's address. Raises ValueError unless it is a host in `net` other than the first, which is the
     serving node."""
+    if "/" in text.removesuffix("/32"):  # as WireGuard's own files have it
+        raise ValueError(f"{text!r} has a prefix length; write the guest's address alone")
     try:
-        address = IPv4Address(text)
+        address = IPv4Address(text.removesuffix("/32"))
         if net[1] < address < net[-1]:
             return address
     except ValueError:

@@ -24,6 +24,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network, is_edge
@@ -115,12 +116,16 @@ class OwnerEntry(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> OwnerEntry:
         """Accept the line of a .pub file, or only its second word. Raises ValueError."""
-        word, _, comment = text.strip().removeprefix("ssh-ed25519 ").partition(" ")
+        line = text.removeprefix("\ufeff").strip().removeprefix("ssh-ed25519")
         try:
+            word, *comment = line.split(maxsplit=1)
             (key,) = parse_owners(word)
         except ValueError:
-            raise ValueError("an owner is the line of an ssh-ed25519 public key file") from None
-        return cls(key, shorten(replace_unprintable(comment), 64))
+            message = "an owner is the line of an ssh-ed25519 public key file"
+            if other_type := re.match(r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]{1,40}", line):
+                message += f", and this is {other_type[0]}"
+            raise ValueError(message) from None
+        return cls(key, shorten(replace_unprintable("".join(comment)), 64))
 
     @property
     def line(self) -> str:
@@ -140,7 +145,7 @@ def make_ssh_fingerprint(key: str) -> str:
     return f"SHA256:{base64.b64encode(digest).decode('ascii').rstrip('=')}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Inventory:
     """All that the mesh file says apart from settings.
 
@@ -178,12 +183,16 @@ class Inventory:
 
     def find_node(self, name: str) -> str | None:
         """Return a node's name as the file spells it, or None if the file has no such node."""
-        return next((node for node in self.nodes if node.lower() == name.lower()), None)
+        return self._spellings.get(name.lower())
+
+    @cached_property
+    def _spellings(self) -> Mapping[str, str]:
+        return {node.lower(): node for node in self.nodes}
 
     def expand(self, word: str) -> Sequence[str]:
         """Return the patterns that a group or a pattern stands for. Raises ValueError."""
         if not word.startswith("@"):
-            return [parse_name_pattern(word)]
+            return [parse_name_pattern(_refuse_final_dot(word))]
         if word not in self.groups:
             raise ValueError(f"there is no group {word}{suggest(word, self.groups)}")
         return self.groups[word]
@@ -202,8 +211,9 @@ def overlaps(patterns: Collection[str], other: str) -> bool:
 
 def suggest(word: str, known: Iterable[str]) -> str:
     """Return "; did you mean ...?" with the `known` word that is closest to `word`, or "" if none is close."""
-    closest = get_close_matches(word, list(known), n=1)
-    return f"; did you mean {closest[0]}?" if closest else ""
+    by_lower_case = {other.lower(): other for other in known}
+    closest = get_close_matches(word.lower(), by_lower_case, n=1)
+    return f"; did you mean {by_lower_case[closest[0]]}?" if closest else ""
 
 
 def take_inventory(tables: dict[str, Any], locate: Locate) -> Inventory:
@@ -257,6 +267,7 @@ def _take_groups_and_nodes(tables: Mapping[str, Any], head: Inventory, locate: L
     groups: dict[str, list[str]] = {}
     nodes: dict[str, Login | None] = {}
     addresses: dict[str, Address] = {}
+    holders: dict[object, str] = {}  # the node that has each name, login and address
     for name, table in tables.items():
         if not isinstance(table, dict):
             continue
@@ -270,43 +281,67 @@ def _take_groups_and_nodes(tables: Mapping[str, Any], head: Inventory, locate: L
             with locate(name, login_keys[0]):
                 check_node_name(name)
                 login = _take_login(table)
-                _check_is_new(name, login, nodes)
+                is_login_unique = login is not None and not login.is_personal
+                for value in (name.lower(), login) if is_login_unique else (name.lower(),):
+                    if holders.setdefault(value, name) != name:
+                        raise ValueError(f"{name} and {holders[value]} have the same name or login")
             nodes[name] = login
 
         if "address" in table:
             with locate(name, "address"):
-                address = _read_address(table.pop("address"), head.net, addresses)
+                address = _read_address(table.pop("address"), head.net)
+                if holders.setdefault(address, name) != name:
+                    raise ValueError(f"{address} is also the address of {holders[address].lower()}")
                 check_node_name(name)
             addresses[name.lower()] = address
     return replace(head, groups=groups, nodes=nodes, addresses=addresses)
 
 
-def _list_guest_hosts(titles: Iterable[str], nodes: Mapping[str, Login | None]) -> list[str]:
+def _list_guest_hosts(titles: Iterable[str], nodes: Mapping[str, Login | None]) -> set[str]:
     """Return the sections that could serve guests: the nodes with a login outside containers, and the single names
     whose section says nothing about a login."""
     # A node that has been revoked has no login, but keeps its guests for the day when it is rebuilt.
     node_names = {name.lower() for name in nodes}
     without_login = [title for title in titles if re.fullmatch(_WORD, title) and title.lower() not in node_names]
     outside_containers = [name for name, login in nodes.items() if login and not login.wrapper]
-    return without_login + outside_containers
+    return {*without_login, *outside_containers}
 
 
 def check_node_name(name: str) -> str:
     """Return `name` if a single node may have it, or else raise ValueError."""
+    _refuse_final_dot(name)
     if not re.fullmatch(_WORD, name) or name == LOCAL or judge_host_name(name) is not HostsVerdict.ACCEPTED:
         raise ValueError(f"{name!r} is not the name of one node; use letters, digits and dashes, as in web-1")
     return name
 
 
+def _refuse_final_dot(name: str) -> str:
+    """Return `name`, or raise ValueError if it is written as in a DNS zone, and so would match no device."""
+    if name.endswith("."):
+        raise ValueError(f"no device's name ends in a dot; write {name.rstrip('.')}")
+    return name
+
+
 def check_destination(text: object) -> str:
-    """Return `text` if it is safe to pass to ssh as a destination, or else raise ValueError."""
-    return _require_text("ssh", text, _DESTINATION, 'a destination such as "admin@192.0.2.7", "local" or false')
+    """Return `text` if it is safe to pass to ssh as a destination, and can lead to a host. Raises ValueError."""
+    form = 'a destination such as "admin@192.0.2.7", "local" or false'
+    if isinstance(text, str) and " " in text:
+        form += ", without spaces; options belong in ~/.ssh/config"
+    destination = _require_text("ssh", text, _DESTINATION, form)
+
+    if destination.lower() in ("false", "true", "no", "none"):
+        raise ValueError(f"ssh would look for a host called {destination}; for no login, write false without quotes")
+    if destination.count(":") == 1 and not destination.startswith("ssh://"):  # an IPv6 address has more
+        host, _, port = destination.partition(":")
+        example = f"ssh://{host}:{port if port.isdigit() else 2222}"
+        raise ValueError(f"ssh would take all of {destination} for the host's name; for a port, write {example}")
+    return destination
 
 
 def require_list(key: str, value: object) -> list[str]:
     """Return `value` if it is a list of non-empty strings, or else raise ValueError."""
     if not isinstance(value, list) or not all(isinstance(item, str) and item for item in value):
-        raise ValueError(f"{key} must be a list of strings")
+        raise ValueError(f'{key} must be a list of strings, as in ["...", "..."], and none of them empty')
     return value
 
 
@@ -319,7 +354,8 @@ def _require_text(key: str, value: object, pattern: str = ".+", form: str = "a s
 def _read_publisher(value: object) -> str:
     """Return the type and the key from the line of an SSH public key file, without its comment."""
     pattern = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ (?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?(?: .*)?"
-    line = _require_text("publisher", value, pattern, "the line of an SSH public key file")
+    text = " ".join(value.split()) if isinstance(value, str) else value
+    line = _require_text("publisher", text, pattern, "the line of an SSH public key file")
     return " ".join(line.split()[:2])
 
 
@@ -328,31 +364,33 @@ def _read_members(group: str, value: object) -> list[str]:
         raise ValueError(f'the group {group} needs its members, as in members = ["anna", "ops-*"]')
     members = require_list("members", value)
     for member in members:
-        if not NAME_PATTERN.fullmatch(member):
+        if member.startswith("@"):
             raise ValueError(f"{member!r} is not a node's name or a pattern; a group cannot contain another")
-        parse_access_rule(member)
+        if not NAME_PATTERN.fullmatch(member):
+            raise ValueError(f"{member!r} is not a node's name or a pattern; give each name its own quotes")
+        parse_access_rule(_refuse_final_dot(member))
     return members
 
 
 def _take_login(table: dict[str, Any]) -> Login | None:
     """Remove the LOGIN_KEYS from a section, and return its login, or None for `ssh = false`. Raises ValueError if they
     are invalid or don't go together."""
+    if not isinstance(table.get("sudo", True), bool):
+        raise ValueError("sudo must be true or false, without quotes")
+
     destination = table.pop("ssh", None)
     needs_root_by_default = "kubectl" not in table
     needs_root = table.pop("sudo", needs_root_by_default)
     container_or_unit = {key: table.pop(key) for key in _SERVICE_KEYS if key in table}
 
     is_container = "podman" in container_or_unit or "docker" in container_or_unit or "kubectl" in container_or_unit
-    # The file may have a value of any type for `sudo`. A container accepts true or false, and any other node only true.
-    if is_container:  # noqa: SIM108 - plainer as two branches
-        is_sudo_valid = isinstance(needs_root, bool)
-    else:
-        is_sudo_valid = needs_root is True
-    if len(container_or_unit) > 1 or not is_sudo_valid:
+    if len(container_or_unit) > 1 or not (needs_root or is_container):
         raise ValueError(
             "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
         )
 
+    if destination is None:
+        raise ValueError('this section needs its login too, as in ssh = "admin@192.0.2.7" or ssh = "local"')
     if not container_or_unit:
         if destination is False:  # ssh = false
             return None
@@ -379,20 +417,9 @@ def _make_wrapper(engine: str, value: object) -> tuple[str, ...]:
     return (engine, "exec", "-i", *options, pod, "-c", container, "--")
 
 
-def _check_is_new(name: str, login: Login | None, nodes: Mapping[str, Login | None]) -> None:
-    """Raise ValueError if one of the `nodes` has this name, or a login that leads to the same node."""
-    is_login_unique = login is not None and not login.is_personal
-    for other_name, other_login in nodes.items():
-        if other_name.lower() == name.lower() or (is_login_unique and other_login == login):
-            raise ValueError(f"{name} and {other_name} have the same name or login")
-
-
-def _read_address(value: object, net: Network | None, taken: Mapping[str, Address]) -> Address:
-    """Parse a node's overlay address. Raises ValueError if it doesn't suit `net`, or is already `taken`."""
+def _read_address(value: object, net: Network | None) -> Address:
+    """Parse a node's overlay address. Raises ValueError if it doesn't suit `net`."""
     address = parse_overlay_addr(_require_text("address", value))
     if net is not None and (address not in net or is_edge(net, address)):
         raise ValueError(f"{address} is not an address for a node in the overlay net {net}")
-    for other_name, other_address in taken.items():
-        if other_address == address:
-            raise ValueError(f"{address} is also the address of {other_name}")
     return address

@@ -12,40 +12,48 @@ The whole file is always checked, so that a mistake stops the first node and not
 from __future__ import annotations
 
 import re
-import tomllib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from ipaddress import IPv4Address
+from itertools import product
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
 from wesher.common.access.rules import Rules
-from wesher.common.config.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
+from wesher.common.config.changes import (
+    SETTABLE,
+    add_items,
+    check_is_settable,
+    check_settings,
+    check_value,
+    find_setting,
+    is_list,
+    respell_setting,
+)
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
-    NO_RULES,
     Option,
-    check_node_names,
-    parse_access_rule,
+    check_subnets,
     parse_subnet,
 )
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.config.settings import Settings
-from wesher.common.mesh_file.guests import SERVING_KEYS, Locate
+from wesher.common.mesh_file.guests import GUEST_KEYS, SERVING_KEYS, Locate
 from wesher.common.mesh_file.inventory import (
     HEAD_KEYS,
     LOGIN_KEYS,
     Inventory,
     check_node_name,
-    matches,
-    overlaps,
     require_list,
     suggest,
     take_inventory,
 )
+from wesher.common.mesh_file.names import SortedNames
+from wesher.common.mesh_file.rules import RuleReader, fit_rules
+from wesher.common.mesh_file.syntax import NEWER_WESHER, locating, parse_toml
 from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
 from wesher.common.policy.grants import Grant, contains
 from wesher.common.policy.policy import Policy
@@ -70,8 +78,11 @@ _REFUSALS: Final = {
 
 _ASSERTIONS: Final = ("must-allow", "must-deny")
 _RELAY_VARIABLES: Final = ("WESHER_NO_RELAY", "WESHER_BIND_ADDR", "WESHER_BIND_IFACE")
+_COMBINED_SETTINGS: Final = ("allow", "routes", "accept-routes", "inside", "forward-from")
+_OTHER_KEYS: Final = (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members", "public-ports", "public-addresses")
 
-_CONFLICT_MARKER: Final = r"([<|=>])\1{6}"  # git's <<<<<<<, |||||||, ======= and >>>>>>>
+_EVERYBODY: Final = ("any", "all", "anyone", "everyone", "everybody")  # as other firewalls and people say it
+_MAX_SUGGESTIONS: Final = 10  # each compares a word with all names
 
 
 class Section(NamedTuple):
@@ -94,6 +105,12 @@ class Section(NamedTuple):
         for _kind, assertion in self.assertions:
             sources += assertion.names
         return sources
+
+    def list_admitted_sources(self) -> list[str]:
+        """Return the names and patterns in the section's access rules."""
+        rules = Settings().with_values(self.values).allow
+        patterns = dict.fromkeys(rule.pattern for rule in rules)
+        return list(dict.fromkeys("+".join(patterns).split("+")))
 
 
 @dataclass(frozen=True)
@@ -178,10 +195,12 @@ class MeshFile:
         """Given a value of `allow`, return the value of `guests` that goes with it, and the nodes that serve those."""
         addresses = self.inventory.guest_addresses
         texts = {guest.name: str(guest) for guest in addresses}
+        guest_names = SortedNames(texts)
 
         @cache  # most nodes share their rules with others
         def admit(allow: str) -> tuple[str, set[str]]:
-            names = [guest.name for guest in Policy.parse(allow).select_admitted(addresses)]
+            name_lists = {grant.names for grant in Policy.parse(allow).grants}
+            names = sorted(set(guest_names.select(set().union(*name_lists))))
             return ",".join(texts[name] for name in names), {self.inventory.guests[name].via for name in names}
 
         return admit
@@ -196,6 +215,8 @@ class MeshFile:
                     selected[option.env_var] = add_items(option, selected.get(option.env_var, ""), value)
                 else:
                     selected[option.env_var] = value
+        if ALLOW in selected:
+            selected[ALLOW] = fit_rules(selected[ALLOW])
         return Settings(selected)
 
     def select_policy(self, node_name: str) -> Policy:
@@ -230,20 +251,29 @@ class MeshFile:
         return allows_relaying(self.select_written(node_name))
 
     def list_doubts(self, names: Collection[str]) -> Iterator[str]:
-        """Yield a warning for each section or name in an assertion that is probably misspelled, given the `names` that
-        the mesh knows."""
-        nodes = [*self.inventory.nodes, *names]
-        devices = [*nodes, *self.inventory.guests]
+        """Yield a warning for each section or name that probably isn't what was meant, given the `names` that the mesh
+        knows."""
+        node_names = [*self.inventory.nodes, *names]
+        nodes = SortedNames(node_names)
+        devices = SortedNames([*node_names, *self.inventory.guests])
+        suggest_node = _make_suggester(node_names)
+
         for section in self.sections:
             title = section.title
             is_public = section.public_ports is not None or section.public_addresses
             is_used = section.values or section.assertions or is_public or title.lower() in self.inventory.addresses
-            if is_used and section.patterns and not any(matches(section.patterns, node) for node in nodes):
-                yield f'the section ["{title}"] matches no node yet{suggest(title, nodes)}'
+            if is_used and section.patterns and not any(nodes.select(section.patterns)):
+                yield f'the section ["{title}"] matches no node yet{suggest_node(title)}'
 
             for source in section.list_asserted_sources():
-                if not any(matches([source], device) for device in devices):
-                    yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest(source, nodes)}'
+                if not any(devices.select([source])):
+                    yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest_node(source)}'
+
+            # A rule may well name a node that only a token will admit, so only other firewalls' habits are doubted.
+            for source in section.list_admitted_sources():
+                fix = _explain_foreign_source(source)
+                if fix and not any(devices.select([source])):
+                    yield f'{source} in a rule of ["{title}"] is taken for a name, which no device has{fix}'
 
     def list_idle_assertions(self, names: Collection[str], former_guests: Collection[str] = ()) -> Iterator[str]:
         """Yield an error for each assertion that can't fail, because its section or a name in it matches no node.
@@ -251,10 +281,13 @@ class MeshFile:
         The `names` count as nodes, and the `former_guests` as guests, in addition to those that the file lists.
         """
         guest_names = {*self.inventory.guests, *former_guests}
-        node_names = [*self.inventory.nodes, *names]
+        node_names = [*self.inventory.nodes, *names]  # some may be patterns
+        narrower = SortedNames(node_names)
+        broader = PatternIndex([(node_names, True)])
+        suggest_node = _make_suggester(node_names)
 
         def matches_a_node(patterns: Sequence[str]) -> bool:
-            return any(overlaps(patterns, name) for name in node_names)
+            return any(narrower.select(patterns)) or any(map(broader.find, patterns))
 
         for section in self.sections:
             is_empty_group = not section.patterns
@@ -263,12 +296,33 @@ class MeshFile:
 
             title = section.title
             if not matches_a_node(section.patterns):
-                yield f'the section ["{title}"] has assertions, but matches no node{suggest(title, node_names)}'
+                yield f'the section ["{title}"] has assertions, but matches no node{suggest_node(title)}'
             for source in section.list_asserted_sources():
                 if "*" in source or source in guest_names:  # a pattern may match a node that joins later
                     continue
                 if not matches_a_node([source]):
-                    yield f'{source} in an assertion of ["{title}"] is not a node{suggest(source, node_names)}'
+                    yield f'{source} in an assertion of ["{title}"] is not a node{suggest_node(source)}'
+
+
+def _make_suggester(names: Collection[str]) -> Callable[[str], str]:
+    """Return a function that suggests a fix for a word that is none of the `names`, for the first few such words."""
+    fixes: dict[str, str] = {}
+
+    def suggest_name(word: str) -> str:
+        if word not in fixes and len(fixes) < _MAX_SUGGESTIONS:
+            fixes[word] = _explain_foreign_source(word) or suggest(word, names)
+        return fixes.get(word, "")
+
+    return suggest_name
+
+
+def _explain_foreign_source(name: str) -> str:
+    """Return the fix if `name` is what another firewall would take for everybody or for an address, or else ""."""
+    if name.lower() in _EVERYBODY:
+        return "; did you mean *, which stands for everybody?"
+    if re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9.]*\*?", name):
+        return "; name the device, because rules don't go by address"
+    return ""
 
 
 def list_subnets(routes: str) -> list[Network]:
@@ -284,7 +338,7 @@ def decode_mesh_file(content: bytes) -> str:
         return content.decode().lstrip("\ufeff")
     except UnicodeDecodeError as error:
         number = len(content[: error.start + 1].splitlines())
-        raise ValueError(f"line {number}: this is not UTF-8 text") from None
+        raise ValueError(f"line {number}: this is not UTF-8 text; save the file as UTF-8") from None
 
 
 def allows_relaying(settings: Mapping[str, str]) -> bool:
@@ -296,49 +350,50 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
     """Parse and check a whole mesh file. Raises ValueError for the first mistake, with its line. A failed assertion is
     such a mistake."""
     text = decode_mesh_file(content)
-    tables = _parse_toml(text)
-    locate = partial(_locating, text)
+    tables = parse_toml(text)
+    locate = partial(locating, text)
 
     inventory = take_inventory(tables, locate)
-    sections = [_read_section(title, table, inventory, locate) for title, table in tables.items()]
+    rules = RuleReader(inventory)
+    sections = [_read_section(title, table, inventory, rules, locate) for title, table in tables.items()]
     file = MeshFile(inventory, sections)
 
-    _check_combined_rules(file, locate)
     for via, served in inventory.guest_nets.items():
         with locate(via, "guest-net"):
             _check_guest_net(file, served.net)
+    _check_combined_settings(file, locate)
     if check_assertions:
         _check_assertions(file, locate)
     return file
 
 
-def _parse_toml(text: str) -> dict[str, Any]:
-    """Return the tables in `text`. Raises ValueError, with a hint at the likely cause, if it is invalid."""
-    try:
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        for number, line in enumerate(text.split("\n"), start=1):
-            if re.match(_CONFLICT_MARKER, line):
-                raise ValueError(
-                    f"line {number}: this is a merge conflict; resolve it, and remove its markers"
-                ) from None
+def _check_combined_settings(file: MeshFile, locate: Locate) -> None:
+    """Raise ValueError if the lists of several sections, with what follows from the guests, are more than a node takes,
+    or don't go together. The error gets the line of the last section that adds to the list."""
+    net = file.inventory.net
+    for pattern in file.patterns:
+        written = file.select_written(pattern)
+        last_titles = {name: section.title for section in file.select_sections(pattern) for name in section.values}
 
-        if str(error).startswith(("Cannot declare", "Cannot overwrite")):
-            hint = "write each section and key only once"
-        else:
-            hint = 'write sections as ["db*"], and text in quotes'
-        raise ValueError(f"invalid TOML: {error}; {hint}") from None
+        for name in _COMBINED_SETTINGS:  # the rules come first, because they decide about the guests
+            settings = file.select(pattern) if name in ROUTE_SETTINGS else written
+            if not settings.get_explicit(name):
+                continue
+            with locate(last_titles.get(name, pattern), name):
+                try:
+                    settings.parse(name)
+                except ValueError as error:
+                    raise ValueError(f"{name}, with all that applies to {pattern}: {error}") from None
+                if net is not None and name in ROUTE_SETTINGS:
+                    check_subnets(name, settings.list_subnets(name), net)
 
-
-def _check_combined_rules(file: MeshFile, locate: Locate) -> None:
-    """Raise ValueError if a section's rules, together with those of other sections, are too many for a node."""
-    guests = file.inventory.guest_addresses
-    for section in file.sections:
-        if "allow" not in section.values:
-            continue
-        with locate(section.title, "allow"):
-            for pattern in section.patterns:
-                check_node_names(file.select_written(pattern).parse("allow") or (), guests)
+        # A pattern's nodes may each have further routes, and routes that the file doesn't mention may be set by hand.
+        if written.has("routes") and written.allow and file.inventory.find_node(pattern):
+            subnets = file.select(pattern).list_subnets("routes")
+            with locate(last_titles["allow"], "allow"):
+                for rule in written.allow:
+                    if rule.destination and not any(contains(subnet, rule.destination) for subnet in subnets):
+                        raise ValueError(f"allow: {rule.destination} is not within one of the routes of {pattern}")
 
 
 def _check_guest_net(file: MeshFile, net: Network) -> None:
@@ -352,12 +407,17 @@ def _check_guest_net(file: MeshFile, net: Network) -> None:
                     )
 
 
-def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) -> Section:
+def _read_section(title: str, table: Any, inventory: Inventory, rules: RuleReader, locate: Locate) -> Section:
     """Return the settings and assertions in a section. Raises ValueError for the first mistake."""
     if not isinstance(table, dict):
+        if isinstance(table, list) and table and isinstance(table[0], dict):
+            with locate(title):
+                raise ValueError(f'a section has single brackets, as in ["{title}"]')
         with locate("", title):
-            fix = suggest(title, HEAD_KEYS) or '; put ["*"] above it'
-            raise ValueError(f"{title} is outside any section{fix}")
+            if title in SETTABLE or title in _OTHER_KEYS:
+                fix = suggest(title, HEAD_KEYS) or '; put ["*"] above it'
+                raise ValueError(f"{title} is outside any section{fix}")
+            raise ValueError(f"{title} is outside any section{suggest(title, HEAD_KEYS)}{NEWER_WESHER}")
 
     with locate(title):
         if not NAME_PATTERN.fullmatch(title.removeprefix("@")):
@@ -379,17 +439,24 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
     assertions = []
     for key, value in table.items():
         with locate(title, key):
-            if isinstance(value, dict):
-                raise ValueError(f'a name with a dot needs quotes, as in ["{title}.{key}"]')
+            if isinstance(value, dict) and key not in SETTABLE and key not in _OTHER_KEYS:
+                raise ValueError(f'a name with a dot needs quotes, as in ["{title}.{_join_dotted_name(key, value)}"]')
             if key in SHARED_PORTS and title != "*":
                 raise ValueError(f'{key} must be the same on every node, so it can only be in ["*"]')
 
             if key in _ASSERTIONS:
-                rules = _expand_groups(require_list(key, value), inventory)
-                assertions += [(key, Grant.parse(rule)) for rule in rules]
+                assertions += [(key, assertion) for assertion in rules.read_assertions(key, value)]
             else:
-                values[key] = _format_value(key, value, inventory)
+                values[key] = _format_value(key, value, rules)
     return Section(title, patterns, values, assertions, public_ports, public_addresses)
+
+
+def _join_dotted_name(label: str, table: dict[str, Any]) -> str:
+    """Return the rest of a name such as db1.example.com, of which TOML has made one table for each label."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            return f"{label}.{_join_dotted_name(key, value)}"
+    return label
 
 
 def _read_public_ports(value: object) -> Ports:
@@ -421,11 +488,16 @@ def _check_setting_name(name: str) -> None:
         return
     if name == "members":
         raise ValueError(f"there is no setting {name!r}; only a group has members")
-    if fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members", "public-ports", "public-addresses")):
-        raise ValueError(f"there is no setting {name!r}{fix}")
+    if name in GUEST_KEYS:
+        raise ValueError(f"only a guest has {name}, and its section needs guest-of and public-key")
+    check_is_settable(name)
+
+    spelling = respell_setting(name)
+    fix = suggest(spelling, (*SETTABLE, *_OTHER_KEYS, "address")) or "; `wesher set --help` lists the settings"
+    raise ValueError(f"there is no setting {name!r}{fix}{NEWER_WESHER}")
 
 
-def _format_value(name: str, value: object, inventory: Inventory) -> str:
+def _format_value(name: str, value: object, rules: RuleReader) -> str:
     """Return the TOML `value` of the setting `name` as the settings file has it. Raises ValueError if there is no such
     setting, or the value doesn't suit it."""
     _check_setting_name(name)
@@ -438,7 +510,7 @@ def _format_value(name: str, value: object, inventory: Inventory) -> str:
             raise ValueError(f"{name} must be {_describe_form(option)}")
         text = "1" if value else ""
     elif is_access_rules and isinstance(value, str | list):
-        text = _format_rules(value, inventory)
+        text = rules.format_allow(value)
     elif isinstance(value, str | int | float):
         text = str(value)
     elif value == []:
@@ -448,11 +520,16 @@ def _format_value(name: str, value: object, inventory: Inventory) -> str:
     else:
         raise ValueError(f"{name} must be {_describe_form(option)}")
 
-    check_value(option, text)
+    _check_value(name, text)
     if name == "accept-routes":
         for routes in value if isinstance(value, list) else [text]:
             _refuse_ambiguous_gateways(routes)
     return text
+
+
+@lru_cache(maxsize=256)  # many sections have the same values
+def _check_value(name: str, text: str) -> None:
+    check_value(SETTABLE[name], text)
 
 
 def _refuse_ambiguous_gateways(routes: str) -> None:
@@ -466,90 +543,59 @@ def _refuse_ambiguous_gateways(routes: str) -> None:
         )
 
 
-def _format_rules(value: object, inventory: Inventory) -> str:
-    """Return the value of `allow`, a list or a comma-separated string, with its groups expanded."""
-    rules = _split_rules(value) if isinstance(value, str) else require_list("allow", value)
-    text = ",".join(_expand_groups(rules, inventory))
-    return text or NO_RULES
-
-
-def _split_rules(text: str) -> list[str]:
-    """Return the rules in a comma-separated string. Raises ValueError if only some of them have ports or a destination,
-    because `anna,bob:22` reads as one rule, but would open every port to anna."""
-    texts = text.split(",")
-    grants = [Grant.parse(rule.replace("@", "")) for rule in texts]  # a group counts even if it is empty
-    forms = {(grant.target.has_all_ports, grant.target.destination is None) for grant in grants}
-    without_ports = ["+".join(grant.names) for grant in grants if grant.target.has_all_ports]
-    if without_ports and len(forms) > 1:
-        raise ValueError(
-            f"a comma ends a rule, so this would open every port to {without_ports[0]}; put + between names, "
-            'as in "anna+bob:22", or write a list, with each rule as a string of its own'
-        )
-    return texts
-
-
 def _describe_form(option: Option) -> str:
     if is_list(option):
         return "a list of strings"
     return "a single value" if option.metavar else "true or false"
 
 
-def _expand_groups(rules: Sequence[str], inventory: Inventory) -> Iterator[str]:
-    """Yield the `rules` with each group replaced by its members. A rule that only names empty groups is left out."""
-    for rule in rules:
-        if "," in rule:
-            raise ValueError("a rule cannot contain a comma; write each as a string of its own, with + between ports")
-        who, colon, target = rule.partition(":")
-
-        names: list[str] = []
-        for word in who.split("+"):
-            names += inventory.expand(word)
-        if names:
-            yield f"{'+'.join(names)}{colon}{target}"
-        else:
-            parse_access_rule(f"nobody{colon}{target}")  # its target must still be valid
-
-
 def _check_assertions(file: MeshFile, locate: Locate) -> None:
-    for section in file.sections:
-        for kind, assertion in section.assertions:
-            with locate(section.title, kind):
-                _check_assertion(file, section, assertion, is_must_allow=kind == "must-allow")
+    """Raise ValueError unless each assertion holds on every node of its section.
 
-
-def _check_assertion(file: MeshFile, section: Section, assertion: Grant, *, is_must_allow: bool) -> None:
-    """Raise ValueError unless the assertion, a must-allow or a must-deny, holds on every node of `section`.
-
-    A token may later admit a node that the file doesn't list, even under a guest's name. The assertion must hold for
-    such a node too. So `node` (which is connected to) and `source` (which connects) can be patterns, such as db*.
+    A token may later admit a node that the file doesn't list, even under a guest's name. An assertion must hold for
+    such a node too. So the node that is connected to and the source that connects can be patterns, such as db*.
     `_narrow` explains which patterns are tried.
     """
-    # Any section may give some of this one's nodes other rules or routes.
-    patterns_with_rules: list[str] = []
-    for other in file.sections:
-        if "allow" in other.values or "routes" in other.values:
-            patterns_with_rules += other.patterns
+    # Any section may give some of another one's nodes other rules or routes.
+    patterns: list[str] = []
+    for section in file.sections:
+        if "allow" in section.values or "routes" in section.values:
+            patterns += section.patterns
+    patterns_with_rules = SortedNames(patterns)
 
-    target = assertion.target
-    for node in _narrow(section.patterns, patterns_with_rules):
-        policy = file.select_policy(node)
-        sources = _narrow(assertion.names, [name for grant in policy.grants for name in grant.names])
-        is_single_node = not node.endswith("*") and node not in file.inventory.guests
-        if is_single_node and node in sources:
-            sources.remove(node)  # no rule applies to a node's connections to itself
+    list_wrong_sources = cache(_list_wrong_sources)  # most nodes share their policy with others
+    for section in file.sections:
+        nodes = _narrow(section.patterns, patterns_with_rules) if section.assertions else []
+        for (kind, assertion), node in product(section.assertions, nodes):
+            with locate(section.title, kind):
+                is_must_allow = kind == "must-allow"
+                if is_must_allow:
+                    _check_is_routed(file, node, assertion.target.destination)
 
-        if is_must_allow:
-            _check_is_routed(file, node, target.destination)
-            wrong_sources = [source for source in sources if not policy.allows(policy.interpret(source), target)]
-            access = f"cannot reach {target}"
-        else:
-            wrong_sources = [source for source in sources if policy.allows_any(policy.interpret(source), target)]
-            access = f"can reach {target}".replace("every port", "a port")
+                policy = file.select_policy(node)
+                is_single_node = not node.endswith("*") and node not in file.inventory.guests
+                for source in list_wrong_sources(policy, assertion, is_must_allow=is_must_allow):
+                    if is_single_node and source == node:  # no rule applies to a node's connections to itself
+                        continue
+                    access = _describe_wrong_access(assertion, is_must_allow=is_must_allow)
+                    cause = "" if policy.is_filtering else ", which has no access rules"
+                    hint = _make_hint(file, source, node)
+                    raise ValueError(f"the assertion fails: {source} {access} on {node}{cause}{hint}")
 
-        if wrong_sources:
-            source = wrong_sources[0]
-            cause = "" if policy.is_filtering else ", which has no access rules"
-            raise ValueError(f"the assertion fails: {source} {access} on {node}{cause}{_make_hint(file, source, node)}")
+
+def _list_wrong_sources(policy: Policy, assertion: Grant, *, is_must_allow: bool) -> list[str]:
+    """Return the names and patterns for which the `policy` breaks a must-allow or a must-deny."""
+    name_lists = {grant.names for grant in policy.grants}
+    sources = _narrow(assertion.names, SortedNames(set().union(*name_lists)))
+    if is_must_allow:
+        return [source for source in sources if not policy.allows(policy.interpret(source), assertion.target)]
+    return [source for source in sources if policy.allows_any(policy.interpret(source), assertion.target)]
+
+
+def _describe_wrong_access(assertion: Grant, *, is_must_allow: bool) -> str:
+    if is_must_allow:
+        return f"cannot reach {assertion.target}"
+    return f"can reach {assertion.target}".replace("every port", "a port")
 
 
 def _make_hint(file: MeshFile, source: str, node: str) -> str:
@@ -572,7 +618,7 @@ def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> 
         raise ValueError(f"the assertion fails: {destination} is not within one of the routes of {node}")
 
 
-def _narrow(patterns: Sequence[str], candidates: Iterable[str]) -> list[str]:
+def _narrow(patterns: Sequence[str], candidates: SortedNames) -> list[str]:
     """Return the `candidates` that lie within `patterns`, and then the `patterns` themselves, all in lower case.
 
     Trying these is as good as trying every name that `patterns` match. Suppose that an assertion is for db*, and the
@@ -585,45 +631,4 @@ def _narrow(patterns: Sequence[str], candidates: Iterable[str]) -> list[str]:
     No pattern can overlap db* only partly. A * only comes at the end, so of two patterns that share a name, one
     contains the other.
     """
-    index = PatternIndex([(patterns, True)])
-    within = [pattern.lower() for pattern in (*candidates, *patterns) if index.find(pattern)]
-    return list(dict.fromkeys(within))
-
-
-def find_line(text: str, title: str, key: str = "") -> int | None:
-    """Return the index of the line with a section's header, or on which its `key` begins, or None if there is none.
-
-    The part above the first section has the title "". This searches the text, because tomllib keeps no positions.
-    """
-    current_title = ""
-    for number, line in enumerate(text.split("\n")):
-        if line.lstrip().startswith("["):
-            with suppress(ValueError, RecursionError):  # a line of a nested list
-                (current_title,) = tomllib.loads(f"{line}\n").keys()
-                if current_title == title and not key:
-                    return number
-        elif key and current_title == title and _begins_key(line, key):
-            return number
-    return None
-
-
-def _begins_key(line: str, key: str) -> bool:
-    return re.match(rf"""\s*["']?{re.escape(key)}["']?\s*[=.]""", line) is not None
-
-
-@contextmanager
-def _locating(text: str, title: str, key: str = "") -> Iterator[None]:
-    """Add the line of a section's `key` to any ValueError."""
-    try:
-        yield
-    except ValueError as error:
-        raise ValueError(f"line {_find_nearest_line(text, title, key) + 1}: {error}") from None
-
-
-def _find_nearest_line(text: str, title: str, key: str) -> int:
-    """Like `find_line`, but fall back on the section's header, then on a key `title` in the head, and then on 0."""
-    for place in ((title, key), (title, ""), ("", title)):
-        index = find_line(text, *place)
-        if index is not None:
-            return index
-    return 0
+    return list(dict.fromkeys([*candidates.select(patterns), *map(str.lower, patterns)]))

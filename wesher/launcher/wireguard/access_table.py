@@ -32,8 +32,9 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
@@ -41,8 +42,9 @@ from privhelper.addressing import Address, Network
 from privhelper.netlink import Change, Netlink, connect
 from privhelper.options import AccessRule, Pinned
 from privhelper.rules import covers
-from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
+from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import DISCARD_PORT, join_ports
+from wesher.common.config.patterns import PatternIndex
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
@@ -63,8 +65,13 @@ _MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
 tunnel. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
 
 _SEND_BUFFER_BYTES: Final = 1 << 20
-"""All rules go in one message, and the largest table needs more than the default. The kernel grants at most
-twice net.core.wmem_max."""
+"""A transaction is one message, and the largest needs more than the default. The kernel grants at most twice
+net.core.wmem_max, which is usually 416 KiB."""
+
+_MAX_RULES_PER_CHAIN: Final = 32
+"""Beyond that, the rules for nodes or for guests go into chains of this size, which each fit into a transaction."""
+
+_MAX_PORTS_IN_NAME: Final = 8
 
 _PAIR_TIMEOUT_MS: Final = 10_000
 
@@ -121,9 +128,8 @@ def open_access_table(
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         for changes in untracked_flows.list_server_batches(table, flags):
             commit(Netlink(owner), changes)
-        if guests:  # their sets can be so large that they need a message of their own
-            commit(Netlink(owner), _add_guest_sets(pinned, guests, flags))
-        commit(Netlink(owner), _list_changes(pinned, cluster_port, guests, flags))
+        for changes in _list_transactions(pinned, cluster_port, guests):
+            commit(Netlink(owner), [nft.add_table(table, flags), *changes])
     except OSError as error:
         raise _make_nftables_error(error) from None
     return owner
@@ -159,71 +165,94 @@ def _make_nftables_error(error: OSError) -> LaunchError:
     )
 
 
-def _select_guests(pinned: Pinned, guests: Sequence[GuestAddress]) -> dict[AccessRule, list[Address]]:
-    """Return the rules that name guests of other nodes, with their addresses."""
-    remote_guests = [guest for guest in guests if covers(pinned.accepted_subnets, guest.address)]
-    addresses_by_rule: dict[AccessRule, list[Address]] = {}
-    for rule in pinned.allow:
-        admitted = list_admitted([rule], remote_guests)
-        if admitted:
-            addresses_by_rule[rule] = [guest.address for guest in admitted]
-    return addresses_by_rule
+def _list_transactions(pinned: Pinned, cluster_port: int, guests: Sequence[GuestAddress]) -> Iterator[list[Change]]:
+    """Yield the transactions that create the table, or replace the rules of an existing one.
 
-
-def _add_guest_sets(pinned: Pinned, guests: Sequence[GuestAddress], flags: TableFlag) -> Iterator[Change]:
-    """Yield the changes that create and fill the guests' sets that the table lacks. These take up to 256 kB, so they
-    get a message of their own. They have no effect until a rule refers to them."""
+    Only the last has any effect on packets, so the rules change all at once. The others each add a set or a chain that
+    it refers to, because all of those together wouldn't fit into a message. A set that is still needed keeps its
+    addresses, so that a restart loses none of their packets.
+    """
     table = name_table(pinned.interface)
-    wanted = {name_guest_set(addresses): addresses for addresses in _select_guests(pinned, guests).values()}
-    yield nft.add_table(table, flags)
-
-    missing = wanted.keys() - nft.read_set_names(table)
-    for set_id, name in enumerate(sorted(missing)):
-        yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
-        yield nft.fill_set(table, name, wanted[name])
-
-
-def _list_changes(
-    pinned: Pinned, cluster_port: int, guests: Sequence[GuestAddress], flags: TableFlag
-) -> Iterator[Change]:
-    """Yield the changes that create the table, or replace the rules of an existing one."""
-    table = name_table(pinned.interface)
+    guest_sets, guest_addresses = _select_guests(pinned, guests)
     guest_nets = select_guest_nets(pinned.accepted_subnets, guests)
-    guests_by_rule = _select_guests(pinned, guests)
     # Guests have sets of their own, so their names are left out of the patterns for nodes.
-    pinned_without_guests = replace(pinned, allow=leave_out_guests(pinned.allow, guests))
-    chains = _list_chains(pinned_without_guests, cluster_port, guests_by_rule, guest_nets)
+    pinned = replace(pinned, allow=leave_out_guests(pinned.allow, guests))
+    parts: list[Chain] = []
+    chains = _list_chains(pinned, cluster_port, guest_sets, guest_nets, parts)
 
-    yield nft.add_table(table, flags)
+    sets = _describe_sets(table, pinned, guest_addresses)
+    present_sets = nft.read_set_names(table) - untracked_flows.SET_NAMES
+    for name in sorted(sets.keys() - present_sets):
+        yield sets[name]
+
+    parts_by_name = {part.name: part for part in parts}
+    present_chains = nft.read_chain_names(table)
+    for name, part in parts_by_name.items():
+        if name not in present_chains:
+            yield [nft.add_chain(table, name), *(nft.add_rule(table, name, rule) for rule in part.rules)]
+
+    switch = []
     for chain in chains:
-        yield nft.add_chain(table, chain.name, chain.hook, chain.priority)
-        yield nft.flush_chain(table, chain.name)
-    wanted_names = [chain.name for chain in chains]
-    for obsolete_name in nft.read_chain_names(table).difference(wanted_names):
-        yield nft.delete_chain(table, obsolete_name)
-
-    port_lists = [rule.ports for rule in pinned.allow if rule.ports]
-    yield from _list_set_changes(table, pinned_without_guests, guests_by_rule.values(), port_lists)
-
+        switch.append(nft.add_chain(table, chain.name, chain.hook, chain.priority))
+        switch.append(nft.flush_chain(table, chain.name))
+    obsolete_chains = present_chains - parts_by_name.keys() - {chain.name for chain in chains}
+    switch += [nft.delete_chain(table, name) for name in obsolete_chains]
+    switch += [nft.delete_set(table, name) for name in present_sets - sets.keys()]
     for chain in chains:
-        for rule in chain.rules:
-            yield nft.add_rule(table, chain.name, rule)
+        switch += [nft.add_rule(table, chain.name, rule) for rule in chain.rules]
+    yield switch
+
+
+def _select_guests(
+    pinned: Pinned, guests: Sequence[GuestAddress]
+) -> tuple[dict[AccessRule, str], dict[str, list[Address]]]:
+    """Return the name of a set for each rule that names guests of other nodes, and the addresses in each set."""
+    patterns = dict.fromkeys(rule.pattern for rule in pinned.allow)
+    index = PatternIndex((pattern.split("+"), pattern) for pattern in patterns)
+    addresses_by_pattern: dict[str, list[Address]] = {}
+    for guest in guests:
+        if covers(pinned.accepted_subnets, guest.address):
+            for pattern in index.find(guest.name):
+                addresses_by_pattern.setdefault(pattern, []).append(guest.address)
+
+    names = {pattern: name_guest_set(addresses) for pattern, addresses in addresses_by_pattern.items()}
+    names_by_rule = {rule: names[rule.pattern] for rule in pinned.allow if rule.pattern in names}
+    return names_by_rule, {name: addresses_by_pattern[pattern] for pattern, name in names.items()}
+
+
+def _describe_sets(
+    table: str, pinned: Pinned, guest_addresses: Mapping[str, Sequence[Address]]
+) -> dict[str, list[Change]]:
+    """Return the transaction that adds each of the sets that the rules need, by its name."""
+    overlay = pinned.overlay_net
+    pair_set = _name_pair_set(pinned)  # the set with which `_list_icmp_errors` compares two addresses
+    sets = {pair_set: [nft.add_pair_set(table, pair_set, overlay, 0, _PAIR_TIMEOUT_MS)]}
+    for name, addresses in guest_addresses.items():
+        sets[name] = [nft.add_address_set(table, name, overlay, 0), nft.fill_set(table, name, addresses)]
+    for rule in pinned.allow:
+        name = name_set(pinned, rule.pattern)
+        sets[name] = [nft.add_address_set(table, name, overlay, 0)]
+        if rule.ports:
+            name = _name_port_set(rule.ports)
+            sets[name] = nft.add_port_ranges(table, name, merge_ports(rule.ports), 0)
+    return sets
 
 
 def _list_chains(
     pinned: Pinned,
     cluster_port: int,
-    guests_by_rule: Mapping[AccessRule, Sequence[Address]],
+    guest_sets: Mapping[AccessRule, str],
     guest_nets: Sequence[Network],
+    parts: list[Chain],
 ) -> list[Chain]:
-    """Return the table's chains with their rules."""
+    """Return the chains that every table has, with their rules. Those to which they jump are added to `parts`."""
     incoming_rules = [
         *_list_reply_rules(pinned),
-        *_list_admission_rules(_REQUESTS, pinned, cluster_port, guests_by_rule, guest_nets),
+        *_list_admission_rules(_REQUESTS, pinned, cluster_port, guest_sets, guest_nets, parts),
     ]
     outgoing_rules = [
         *_list_exemptions_from_answers(pinned),
-        *_list_admission_rules(_ANSWERS, pinned, cluster_port, guests_by_rule, guest_nets),
+        *_list_admission_rules(_ANSWERS, pinned, cluster_port, guest_sets, guest_nets, parts),
     ]
     labelling_rules = [
         nft.match_output(pinned.interface) + conditions + nft.set_label(_MAYBE_INBOUND)
@@ -236,29 +265,6 @@ def _list_chains(
         Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
         Chain(_OWN_ADDRESS_CHAIN, list(_list_own_address_rules(pinned))),
     ]
-
-
-def _list_set_changes(
-    table: str, pinned: Pinned, guest_sets: Iterable[Sequence[Address]], port_lists: Iterable[Ports]
-) -> Iterator[Change]:
-    """Yield the changes that delete the sets that no rule needs any more, and add the missing ones. A set that is
-    still needed keeps its addresses, so that a restart loses none of their packets."""
-    pair_set = _name_pair_set(pinned)  # the set with which `_list_icmp_errors` compares two addresses
-    port_sets = {_name_port_set(ports): ports for ports in port_lists}
-    wanted = {pair_set, *port_sets}
-    wanted.update(name_guest_set(addresses) for addresses in guest_sets)
-    wanted.update(name_set(pinned, rule.pattern) for rule in pinned.allow)
-    present = nft.read_set_names(table) - untracked_flows.SET_NAMES
-
-    for name in present - wanted:
-        yield nft.delete_set(table, name)
-    for set_id, name in enumerate(sorted(wanted - present)):
-        if name == pair_set:
-            yield nft.add_pair_set(table, name, pinned.overlay_net, set_id, _PAIR_TIMEOUT_MS)
-        elif name in port_sets:
-            yield from nft.add_port_ranges(table, name, merge_ports(port_sets[name]), set_id)
-        else:
-            yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
 
 
 def _name_pair_set(pinned: Pinned) -> str:
@@ -298,10 +304,12 @@ def _list_admission_rules(
     leg: _Leg,
     pinned: Pinned,
     cluster_port: int,
-    guests_by_rule: Mapping[AccessRule, Sequence[Address]],
+    guest_sets: Mapping[AccessRule, str],
     guest_nets: Sequence[Network],
+    parts: list[Chain],
 ) -> Iterator[bytes]:
-    """Yield the rules that accept one `leg` of the flows that peers may start, and drop all else."""
+    """Yield the rules that accept one `leg` of the flows that peers may start, and drop all else. The chains to which
+    they jump are added to `parts`."""
     overlay = pinned.overlay_net
     is_served_here = nft.match_local_route(leg.server_route)  # the slowest condition, so it comes last
 
@@ -309,17 +317,36 @@ def _list_admission_rules(
     yield is_ping + is_served_here + nft.accept()
 
     # Guests get what the access rules grant them. Everything else from their networks is dropped.
-    for rule, addresses in guests_by_rule.items():
-        yield from _admit(leg, overlay, name_guest_set(addresses), rule)
+    for_guests: list[bytes] = []
+    for rule, set_name in guest_sets.items():
+        for_guests += _admit(leg, overlay, set_name, rule)
+    yield from _split_up(for_guests, parts)
     for net in guest_nets:
         yield nft.match_family(net) + leg.load_client(net) + nft.compare_network(net) + nft.count_and_drop()
 
     # Every node may reach wesher's own ports. Anything more takes an access rule.
     for conditions in _list_own_ports(leg, pinned, cluster_port):
         yield conditions + is_served_here + nft.accept()
+    for_nodes: list[bytes] = []
     for rule in pinned.allow:
-        yield from _admit(leg, overlay, name_set(pinned, rule.pattern), rule)
+        for_nodes += _admit(leg, overlay, name_set(pinned, rule.pattern), rule)
+    yield from _split_up(for_nodes, parts)
     yield nft.count_and_drop()
+
+
+def _split_up(rules: Sequence[bytes], parts: list[Chain]) -> Iterator[bytes]:
+    """Yield the `rules` or, if they are many, jumps to chains that hold them, which are added to `parts`.
+
+    Such a chain is named after its rules, so it never changes, and can be written before the table switches to it.
+    """
+    if len(rules) <= _MAX_RULES_PER_CHAIN:
+        yield from rules
+        return
+    for start in range(0, len(rules), _MAX_RULES_PER_CHAIN):
+        some_rules = rules[start : start + _MAX_RULES_PER_CHAIN]
+        name = f"rules_{sha256(b''.join(some_rules)).hexdigest()}"
+        parts.append(Chain(name, some_rules))
+        yield nft.jump(name)
 
 
 def _match_reply() -> bytes:
@@ -391,7 +418,10 @@ def _admit(leg: _Leg, overlay: Network, set_name: str, rule: AccessRule) -> Iter
 
 
 def _name_port_set(ports: Ports) -> str:
-    return "ports_" + join_ports(ports).replace("+", "_")
+    text = join_ports(ports).replace("+", "_")
+    if len(ports) > _MAX_PORTS_IN_NAME:  # a name has at most 255 bytes
+        text = sha256(text.encode()).hexdigest()
+    return f"ports_{text}"
 
 
 def _list_outside_rules(pinned: Pinned) -> list[bytes]:

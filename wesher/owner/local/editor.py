@@ -7,6 +7,7 @@ such a line in a string, and so turn an edit into another one. Each method there
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -15,11 +16,12 @@ from typing import Any
 
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
+from tomlkit.items import Array
 
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet, is_guest_section
 from wesher.common.mesh_file.inventory import LOGIN_KEYS, OwnerEntry
-from wesher.common.mesh_file.parser import find_line
+from wesher.common.mesh_file.syntax import find_line, list_string_spans, outline
 from wesher.common.output.messages import CommandError
 
 _Scalar = str | bool
@@ -70,12 +72,11 @@ class Editor:
     def set_owners(self, owners: Sequence[OwnerEntry]) -> None:
         """Make these the file's owners. The lines of those who stay are left as they are."""
         document = tomlkit.parse(self.text)
-        lines: Any = document.get("owners") or tomlkit.array().multiline(multiline=True)
-
         wanted_keys = {owner.key for owner in owners}
-        obsolete_lines = [line for line in lines if OwnerEntry.parse(line).key not in wanted_keys]
-        for line in obsolete_lines:
-            lines.remove(line)
+        lines: Any = document.get("owners", tomlkit.array())
+        lines = _remove_items(lines, [line for line in lines if OwnerEntry.parse(line).key not in wanted_keys])
+        if not lines and "#" not in lines.as_string():
+            lines = tomlkit.array().multiline(multiline=True)
 
         present_keys = {OwnerEntry.parse(line).key for line in lines}
         lines.extend(owner.line for owner in owners if owner.key not in present_keys)
@@ -138,9 +139,9 @@ class Editor:
         for group in groups:
             members = self._meant[group]["members"]
             leaving = [member for member in members if member.lower() in names]
-            for member in leaving:
-                document[group]["members"].remove(member)
-                members.remove(member)
+            if leaving:
+                document[group]["members"] = _remove_items(document[group]["members"], leaving)
+                self._meant[group]["members"] = [member for member in members if member not in leaving]
         self.text = document.as_string()
 
     def drop_login(self, name: str) -> None:
@@ -176,7 +177,7 @@ class Editor:
         """Change guest-of from `old` to `new` in every guest's section."""
         document: Any = tomlkit.parse(self.text)
         for title, table in self._meant.items():
-            if is_guest_section(table) and table.get("guest-of") == old:
+            if is_guest_section(table) and str(table.get("guest-of")).lower() == old.lower():
                 document[title]["guest-of"] = new
                 table["guest-of"] = new
         self.text = document.as_string()
@@ -238,6 +239,34 @@ class Editor:
         lines = self.text.split("\n")
         lines.insert(index, line)
         self.text = "\n".join(lines)
+
+
+def _remove_items(array: Array, unwanted: Collection[str]) -> Array:
+    """Return a list of strings without the `unwanted` ones.
+
+    A line that has nothing else goes with its item, and so does the comment on that line. All other comments stay,
+    whereas tomlkit would delete any that follows the item.
+    """
+    text = array.as_string()
+    for item, span in reversed(list(zip(array, list_string_spans(text), strict=True))):
+        if item not in unwanted:
+            continue
+        start, end = span
+
+        # Take the comma that follows the item, which may be on a later line, or else one just before it.
+        outlined = outline(text)
+        if comma := re.compile(r"\s*,").match(outlined, end):
+            text = text[: comma.end() - 1] + text[comma.end() :]
+            end += len(text[end:]) - len(text[end:].lstrip(" \t"))
+        elif (before := text[:start].rstrip(" \t")).endswith(",") and outlined[len(before) - 1] == ",":
+            start = len(before) - 1
+        text = text[:start] + text[end:]
+
+        line_start = text.rfind("\n", 0, start) + 1
+        line_end = text.find("\n", start) + 1
+        if line_end and not outline(text[line_start:line_end]).strip():
+            text = text[:line_start] + text[line_end:]
+    return tomlkit.array(text)
 
 
 def _normalize(tables: dict[str, Any]) -> object:

@@ -192,12 +192,18 @@ class Project:
             raise CommandError(f"{self.path}: {error}") from None
 
     def _write_text(self, text: str) -> None:
-        """Replace the file, or the target of its link, and keep its permissions."""
+        """Replace the file, or the target of its link, and keep its permissions. Keep its owner and its group too,
+        as far as this user may set them."""
         path = os.path.realpath(self.path)
-        mode = 0o644
-        if os.path.exists(path):
-            mode = os.stat(path).st_mode & 0o777
-        write_file(path, text.encode(), mode=mode)
+        if not os.path.exists(path):
+            write_file(path, text.encode(), mode=0o644)
+            return
+
+        existing = os.stat(path)
+        is_root = os.geteuid() == 0
+        uid = existing.st_uid if is_root else -1
+        gid = existing.st_gid if is_root or existing.st_gid in os.getgroups() else -1
+        write_file(path, text.encode(), mode=existing.st_mode & 0o777, owner=(uid, gid))
 
     def _parse(self, text: str, when: str = "", *, check_assertions: bool = True) -> MeshFile:
         try:

@@ -38,10 +38,8 @@ def test_a_guest_whose_address_another_node_could_use_is_refused(words: str) -> 
         check(*words.split())
 
 
-def test_only_nodes_count_towards_the_limit_on_names() -> None:
+def test_many_rules_can_name_many_guests_or_nodes() -> None:
     names = [f"{'x' * 29}{number}" for number in range(200)]
     allow = "allow=" + ",".join(f"{'+'.join(names)}+ci{port}:{port}" for port in range(1, 9))
     guests = "guests=" + ",".join(f"{name}=172.27.81.{number}" for number, name in enumerate(names))
-    assert len(check(allow, guests).allow) == 8
-    with pytest.raises(ValueError, match="400"):
-        check(allow)
+    assert (len(check(allow, guests).allow), len(check(allow).allow)) == (8, 8)

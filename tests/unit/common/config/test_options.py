@@ -142,8 +142,8 @@ def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> No
         *(("routes", f"192.168.7.0/24={text}") for text in ("x", "192.168.8.1", "192.168.7.1:0", "fd00::1", "gw:80")),
         *(("accept-routes", f"192.168.7.0/24={text}") for text in ("+", "gw 1", "gw1+", "****", "+".join("abcdefghi"))),
         *(("allow", text) for text in ("", ",", "a b", "a*b*c*d*", ":22", "a:", "a:0", "a:65536", "a:ssh", "a:9-1")),
-        *(("allow", text) for text in ("a:1-", "a:1+", "a:1:2", "a:80,443", "a:1+2+3+4+5+6+7+8+9")),
-        ("allow", ",".join(f"node:{number + 1}" for number in range(17))),
+        *(("allow", text) for text in ("a:1-", "a:1+", "a:1:2", "a:80,443", "a:" + "1+" * 256 + "1", "a:22//", "a://22")),
+        ("allow", ",".join(f"node:{number + 1}" for number in range(257))),
         *(("hosts-file", text) for text in ("", "hosts", "./hosts", "../etc/hosts", "~/hosts")),
     ],
 )  # fmt: skip
@@ -320,7 +320,7 @@ def test_many_names_with_the_same_ports_become_one_rule() -> None:
     rules = parse_access_rules(",".join(f"person{number}:{22 + number % 2}" for number in range(250)))
     assert [(len(rule.names), rule.ports) for rule in rules] == [(125, ((22, 22),)), (125, ((23, 23),))]
     with pytest.raises(ValueError, match="too long"):
-        parse_access_rules("+".join(f"person{number}" for number in range(4001)))
+        parse_access_rules("+".join(f"person{number}" for number in range(12_000)))
 
 
 @pytest.mark.parametrize("text", ["a+:22", "a+443", "a:", "a:[]:22", "a:192.168.7.1/24", "a:1.2.3:22", "a:fd00::1"])
