@@ -314,6 +314,10 @@ def test_an_owner_manages_a_node_behind_nat_over_the_tunnel_to_it(scattered: tup
     for name in ("db1", "office"):
         until(partial(cannot_reach, site.servers["nas"], name), 30, f"nas has lost {name}")
 
+    site.follow("wesher-owner remove office")
+    states = [office.run("systemctl", question, "wesher").out.strip() for question in ("is-enabled", "is-active")]
+    assert states == ["disabled", "inactive"]
+
 
 def test_a_new_mesh_that_was_not_signed_is_finished_by_the_same_command(make_site: MakeSite) -> None:
     """In between, web1 lists the address in its token as a failed member."""

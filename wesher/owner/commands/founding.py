@@ -142,8 +142,8 @@ def _collect_owners(project: Project, inventory: Inventory, nodes: Mapping[str, 
 
 
 def _refuse_unnamed_newcomers(inventory: Inventory, nodes: Mapping[str, Running], unnamed_hosts: Sequence[str]) -> None:
-    """Raise CommandError if one of the `unnamed_hosts` lacks an approval. Those are the hosts that are in the file, but
-    not on the command line.
+    """Check that the hosts which are in the file, but not on the command line, are approved. Raises CommandError for
+    one that isn't.
 
     Suppose that a machine was stolen and revoked, but the user has an old copy of the file, which still has its login.
     The attacker could give the machine a new key, and `init` would approve that key as a new node's.

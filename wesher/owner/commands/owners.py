@@ -296,7 +296,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
 
 
 def _confirm_replacement(nodes: Mapping[str, Running], inventory: Inventory, *, yes: bool) -> None:
-    """Raise CommandError unless the user agrees to keep only these nodes."""
+    """Ask whether to keep only these nodes, and lock out the others. Raises CommandError if the user declines."""
     lines = [f"A new key will become the only owner of: {', '.join(nodes)}", "All tokens will stop working."]
     locked_out = _list_out_of_reach(nodes, inventory)
     if locked_out:

@@ -91,6 +91,7 @@ def _show_outcome(name: str, outcome: Outcome, *, with_name: bool) -> None:
 
 
 def _is_read_only(words: Sequence[str]) -> bool:
+    """Return whether `wesher WORDS` certainly changes nothing."""
     if len(words) == 1 and words[0] in _READ_ONLY_WITHOUT_ARGUMENTS:
         return True
     return words[0] in _READ_ONLY_COMMANDS or " ".join(words[:2]) in _READ_ONLY_COMMANDS

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.output.messages import CommandError
@@ -11,9 +11,9 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, select_logins
-from wesher.owner.remote.session import read_running
+from wesher.owner.remote.session import Session, read_running
 from wesher.owner.rollout.releases import Release, is_release_file
-from wesher.owner.rollout.upgrades import Upgrade, plan_upgrades
+from wesher.owner.rollout.upgrades import Upgrade, UpgradePlan, plan_upgrades
 
 
 def upgrade(project: Project, words: Sequence[str]) -> None:
@@ -38,26 +38,31 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
         plans = plan_upgrades(session, release, chosen)
         Upgrade(session, release, plans).run(chosen)
 
-        nodes, _ = session.try_each(read_running, session.working)
-        if unlisted := census.list_unlisted(nodes.values(), inventory):
-            terminal.warn(census.describe_unlisted(unlisted))
-
-        skipped = [name for name in chosen if name in plans and plans[name].is_skipped]
-        if skipped:
-            terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
-
-        members = census.list_others(nodes.values(), known=session.hosts)
-        outdated = [member.name for member in members if member.state != "left" and member.version != release.version]
-        if outdated:
-            terminal.show(
-                f"These members have no login, so upgrade them on their hosts: {abbreviate_list(outdated, 20)}"
-            )
-
-        current = [name for name, plan in plans.items() if plan.is_current]
-        waiting = [name for name in session.hosts if name not in chosen and name not in current]
-        if waiting:
-            terminal.show(f"These nodes were not named, and stay as they are: {abbreviate_list(waiting, 20)}")
+        _name_the_rest(session, inventory, release.version, chosen, plans)
         session.require(chosen, "not all nodes were upgraded")
+
+
+def _name_the_rest(
+    session: Session, inventory: Inventory, version: str, chosen: Collection[str], plans: Mapping[str, UpgradePlan]
+) -> None:
+    """Say which nodes and members still run another release than `version`, and why."""
+    nodes, _ = session.try_each(read_running, session.working)
+    if unlisted := census.list_unlisted(nodes.values(), inventory):
+        terminal.warn(census.describe_unlisted(unlisted))
+
+    skipped = [name for name, plan in plans.items() if name in chosen and plan.is_skipped]
+    if skipped:
+        terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
+
+    members = census.list_others(nodes.values(), known=session.hosts)
+    outdated = [member.name for member in members if member.state != "left" and member.version != version]
+    if outdated:
+        terminal.show(f"These members have no login, so upgrade them on their hosts: {abbreviate_list(outdated, 20)}")
+
+    current = [name for name, plan in plans.items() if plan.is_current]
+    waiting = [name for name in session.hosts if name not in chosen and name not in current]
+    if waiting:
+        terminal.show(f"These nodes were not named, and stay as they are: {abbreviate_list(waiting, 20)}")
 
 
 def _is_path(word: str, inventory: Inventory) -> bool:

@@ -23,7 +23,7 @@ _PLAIN_HOST_NAME_REGEX: Final = "[A-Za-z0-9._-]{1,64}"
 
 
 def check_adoptable(session: Session, nodes: Mapping[str, Running], hosts: Collection[str]) -> list[str]:
-    """Raise CommandError unless the `nodes` are one whole mesh, all of whose members are among the `hosts`.
+    """Check that the `nodes` are one whole mesh, all of whose members are among the `hosts`, or raise CommandError.
 
     Go nodes can't be approved, so the user is asked about those instead. Return their names.
     """
@@ -70,7 +70,7 @@ def _confirm_go_nodes(nodes: Mapping[str, Running], hosts: Collection[str]) -> l
 
 
 def _check_nobody_is_left_out(nodes: Mapping[str, Running], hosts: Collection[str]) -> None:
-    """Raise CommandError if a member that needs an approval isn't among the `hosts`, and so would be locked out."""
+    """Check that each member that needs an approval is among the `hosts`. Raises CommandError for any other."""
     left_out = set()
     for node in nodes.values():
         for member in census.list_members(node):

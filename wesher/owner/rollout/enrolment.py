@@ -128,29 +128,21 @@ class Enrolment:
         session.require(self.hosts, "nothing was signed")
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
 
-        # Approve them. A node that is approved already keeps its address, unless that is approved for another node too.
-        addresses = dict(new_addresses)
         signing.nodes = {**mesh_nodes, **census.list_running(facts)}
-        for name, node in census.list_running(facts).items():
-            if name not in new_hosts and (free_address := signing.resolve_conflict(name, node.address)):
-                addresses[name] = free_address
-            if name in addresses:
-                signing.approve(name, node.public_key or b"", node.gossip_key or b"", addresses[name])
-            else:
-                signing.approve_in_place(name, node)
+        addresses = self._approve(signing, new_addresses)
         signed = signing.sign(reach=unshown_reach, yes=self.choices.yes)
         self.project.edit(write_logins({name: session.hosts[name].login for name in self.hosts}))
         signing.deliver(session, signed)
 
         await_tunnel = partial(_await_tunnel, is_alone=len(signing.nodes) == 1)
         for name in session.each("waiting for its first tunnel", await_tunnel, facts):
-            self._report(facts[name], addresses.get(name, signing.nodes[name].address))
+            self._report(facts[name], addresses[name])
         session.require(facts, "the approval is out, but the command has failed")
 
         if new_hosts:
             close_new_addresses(session, self.file, mesh_facts | facts, new_hosts)
         if any(session.hosts[name].login.is_personal for name in new_hosts):
-            self._explain_bypasses({name: addresses.get(name, node.address) for name, node in signing.nodes.items()})
+            self._explain_bypasses(addresses)
 
     def _choose_addresses(self, signing: Signing, new_hosts: Iterable[str]) -> dict[str, Address]:
         """Return an overlay address for each new host. Raises CommandError if its name or its owners rule it out."""
@@ -183,8 +175,8 @@ class Enrolment:
         return True
 
     def _confirm_missing_rules(self, new_hosts: Collection[str]) -> None:
-        """Raise CommandError if the file's access rules leave out a new host, unless the user wants it wide open.
-        Likewise if the file has no rules at all, but guests."""
+        """Ask the user about each new host that the file's access rules leave out, or about all if the file has guests
+        but no rules. Raises CommandError unless they want those hosts wide open."""
         hosts_without_rules = [name for name in new_hosts if self.file.overlooks(name)]
         problem = "the file has access rules, but none for"  # the names follow
         effects.confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
@@ -230,6 +222,22 @@ class Enrolment:
         session.each("joining", partial(joining.join, invitation=invitation), joiners)
         session.require(joiners, "nothing was signed")
 
+    def _approve(self, signing: Signing, new_addresses: Mapping[str, Address]) -> dict[str, Address]:
+        """Add an approval for each host to the batch that is about to be signed, and return all the nodes' addresses.
+
+        A host that is approved already keeps its address, unless that is approved for another node too.
+        """
+        addresses = {name: node.address for name, node in signing.nodes.items()}
+        for name in self.hosts:
+            node = signing.nodes[name]
+            new_address = new_addresses.get(name) or signing.resolve_conflict(name, node.address)
+            if new_address:
+                signing.approve(name, node.public_key or b"", node.gossip_key or b"", new_address)
+                addresses[name] = new_address
+            else:
+                signing.approve_in_place(name, node)
+        return addresses
+
     def _report(self, facts: Facts, address: Address) -> None:
         """Say that a node is in the mesh, and what is left to do for it."""
         name = facts.name.raw
@@ -268,7 +276,7 @@ class Enrolment:
 
 
 def _await_tunnel(host: Host, *, is_alone: bool) -> None:
-    """Raise HostError unless the node gets a working tunnel in time. The mesh's only node merely needs its approval."""
+    """Wait until a node has a working tunnel or, if it is the only one, its approval. Raises HostError on timeout."""
     if is_alone:
         is_ready = retry(GOSSIP_TIMEOUT_S, lambda: read_running(host).is_approved)
     else:

@@ -187,7 +187,7 @@ class IdentityChange:
                 self._warn_of_unsent_revocation(key)
 
     def _check_old_name(self) -> None:
-        """Raise CommandError if the login leads to a node of another name than the file says."""
+        """Check that the login leads to the node that the file names. Raises CommandError if it leads to another."""
         if self.before.name.raw != self.host.name:
             raise CommandError(f"the host of {self.host.name} calls itself {self.before.name}; nothing was changed")
 
@@ -222,6 +222,7 @@ class IdentityChange:
             self._warn_of_unsent_revocation(abandoned_key)
 
     def _warn_of_unsent_revocation(self, key: str) -> None:
+        """Tell the user to revoke a key that the node has given up, since only the node holds that revocation."""
         terminal.warn(
             f"no other node has the revocation of a former key of {self.host.name}; run: wesher-owner revoke {key}"
         )

@@ -118,6 +118,7 @@ class Departure:
         self._send_leave(self._list_pending(), _LEAVE_TIMEOUT_S)
 
     def _list_pending(self) -> list[str]:
+        """Return the nodes that still run, and on which nothing has failed so far."""
         return [name for name in self.session.working if self.fates.get(name) is Fate.FAILED]
 
     def _send_leave(self, names: Collection[str], timeout_s: float) -> None:
@@ -128,6 +129,7 @@ class Departure:
         self.session.dismiss(stopped)
 
     def has_just_left(self, name: str) -> bool:
+        """Return whether this command has made the node leave, so that it has said goodbye to the others."""
         return self.fates.get(name) in (Fate.STOPPED, Fate.LEFT_UNHEARD)
 
     def describe(self, name: str) -> str:
@@ -146,7 +148,7 @@ class Departure:
                 return f"wesher could NOT be stopped, so {_describe_fix(login)}"
 
     def require_stopped(self) -> None:
-        """Raise CommandError if a host has answered, but wesher could not be stopped there."""
+        """Check that wesher is stopped on every host that has answered. Raises CommandError if it isn't."""
         failed = [name for name, fate in self.fates.items() if fate is Fate.FAILED]
         if failed:
             raise CommandError(f"wesher may still run on {abbreviate_list(failed)}; stop it there, as shown above")

@@ -38,7 +38,8 @@ class Outage:
         return is_from_mesh and any(path.target in subnet for subnet in self.subnets)
 
     def protect_logins(self, paths: Mapping[str, LoginPath], cut_off: Collection[str]) -> None:
-        """Raise CommandError if a login to a node that stays would stop working, unless `cut_off` names its source."""
+        """Check that our logins to the nodes that stay keep working. Raises CommandError for one that wouldn't, unless
+        `cut_off` names its source."""
         lost_nodes = {node.name for node in self.nodes}
         guest_names: dict[Address, str] = {entry.address: name for name, entry in self.inventory.guests.items()}
 

@@ -130,11 +130,12 @@ def _find_package_format(output: bytes) -> str:
 
 
 def is_release_file(path: str) -> bool:
+    """Return whether a path has the name of a file that comes with a release, including its checksums."""
     return any(pattern.fullmatch(os.path.basename(path)) for pattern in (_FILE_NAME, _COMPANION))
 
 
 def _check_is_signed(path: Path, content: bytes, publisher: str) -> None:
-    """Raise CommandError unless the file is in the checksums that the publisher has signed."""
+    """Check that a file is in the checksums that the publisher has signed. Raises CommandError if it isn't."""
     line = f"{sha256(content).hexdigest()}  {path.name}"
     if line not in _read_checksums(path.parent, publisher):
         raise CommandError(f"{path} is not the file that the publisher has signed; download it again")

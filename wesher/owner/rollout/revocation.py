@@ -66,7 +66,7 @@ class Revocation:
     is_signing_agreed: bool = False
     unconfirmed_guests: Sequence[ServedGuest] = ()  # their serving nodes haven't confirmed that they are cut off
     signed: Sequence[SignedStatement] = ()
-    revoked_nodes: Sequence[str] = ()  # the file's nodes that have lost all their keys
+    revoked_nodes: list[str] = field(default_factory=list)  # the file's nodes that have lost all their keys
     failed_agents: Sequence[str] = ()  # the nodes that are up, but take no signature from us or from gossip
 
     def prepare(self, *, is_stolen: bool) -> None:
@@ -307,18 +307,16 @@ class Revocation:
 
     def deliver(self) -> None:
         """Hand any signatures to the nodes, and say whom they have reached, and what they don't cover."""
-        session = self.session
         signing = self.signing
         if signing is None:
             return
-        reached = signing.deliver(session, self.signed)
+        ledger = signing.ledger
+        reached = signing.deliver(self.session, self.signed)
         terminal.show(f"The revocation has reached {abbreviate_list(reached)}. Other nodes learn of it from them.")
 
-        ledger = signing.ledger
         locked_out = list_locked_out(self.keys, ledger)
         has_other_owners = len(self.inventory.owners) > 1
-        ignoring = list_ignoring(session, signing.nodes, ledger.signer, locked_out) if has_other_owners else []
-        if ignoring:
+        if has_other_owners and (ignoring := list_ignoring(self.session, signing.nodes, ledger.signer, locked_out)):
             terminal.warn(
                 f"the revocation does NOT count on {abbreviate_list(ignoring)}, where your key is not an owner; have "
                 "another owner repeat it, or see the fix in: wesher-owner status"
@@ -326,15 +324,17 @@ class Revocation:
 
         # A node that matches a revoked token's pattern may also have a valid key of its own, and then stays.
         revoked_keys = {*self.keys, *ledger.find_revoked()}
-        matching_nodes = [node for node in self.inventory.nodes if matches(locked_out, node)]
-        self.revoked_nodes = [node for node in matching_nodes if ledger.find_keys(node) <= revoked_keys]
+        for node in self.inventory.nodes:
+            if matches(locked_out, node) and ledger.find_keys(node).issubset(revoked_keys):
+                self.revoked_nodes.append(node)
         self.failed_agents = [name for name in self.staying_nodes if self._has_agent_failed(name)]
 
-        guest_names = [guest.name for _, guest in list_served(self.facts)]
-        remaining = [name for name in guest_names if not matches(self.targets.guests, name.raw)]
-        if remaining:
+        guests = [
+            guest.name for _, guest in list_served(self.facts) if not matches(self.targets.guests, guest.name.raw)
+        ]
+        if guests:
             terminal.show(
-                f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(remaining)}."
+                f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(guests)}."
             )
 
     def _has_agent_failed(self, name: str) -> bool:
@@ -350,7 +350,7 @@ class Revocation:
         return [served for served in self.unconfirmed_guests if served.via not in self.revoked_nodes]
 
     def require_complete(self) -> None:
-        """Raise CommandError if a device may still have access."""
+        """Check that every target is locked out. Raises CommandError if a device may still have access."""
         require_cut_off(self.guests_in_doubt)
         if self.spared_guests:
             guest = self.spared_guests[0].guest

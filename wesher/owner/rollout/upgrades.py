@@ -245,7 +245,7 @@ class Upgrade:
         return self.session.one(activity, lambda host: _await_stage(host, step, stages=until), name, _STOPPED)
 
     def _raise_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
-        """Raise CommandError with the `losses` during a node's trial, and whether going back has helped."""
+        """Test whether going back has repaired the `losses` of a node's trial, and raise CommandError with both."""
         remaining = watch.await_recovery([name], self.changed)
         error = CommandError(f"this happened during the trial of {name}, so its upgrade was cancelled, and {_STOPPED}")
         if remaining.is_empty:

@@ -96,7 +96,7 @@ def _request_invitation(host: Host, at: str) -> Invitation:
 
 
 def _check_ports(invitation: Invitation, file_settings: Settings) -> None:
-    """Raise HostError unless a token has the ports that the file gives the node that has made it.
+    """Check that a token has the ports that the file gives the node that has made it. Raises HostError if not.
 
     The new node will use the token's ports, and no access rule filters those. So a hostile node must not choose them.
     """
