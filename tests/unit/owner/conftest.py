@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.owner.desk import Desk
+from wesher.common import waiting
 from wesher.common.service.running_helper import RunningHelper
 from wesher.owner import process, terminal
 from wesher.owner.local import this_node
@@ -39,6 +40,6 @@ def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     monkeypatch.setattr(this_node, "find_helper", lambda _: RunningHelper(1, {"node-name": "laptop"}))
     monkeypatch.setattr(this_node, "_list_members", list)
     monkeypatch.setattr(session, "_RETRY_INTERVAL_S", 0)
-    monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=desk.pauses_s.append))
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=desk.pauses_s.append))
     monkeypatch.setattr("wesher.owner.local.key.run_on_terminal", _run_without_passphrase)
     return desk

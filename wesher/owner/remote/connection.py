@@ -193,10 +193,12 @@ class Connection:
 
     @property
     def may_have_terminal(self) -> bool:
+        """Whether ssh may ask the user something. An opaque proxy could fake a prompt, unless the user trusts it."""
         return self._may_prompt or not self.is_opaque
 
     @property
     def has_suspect_hop(self) -> bool:
+        """Whether the host, or a jump host on the way, may be one that is being locked out."""
         return any(self.is_suspect(hop) for hop in self.route)
 
     @property
@@ -301,6 +303,7 @@ class Connection:
                 exchange(self._make_control_command(self._socket, "exit"), b"", 10)
 
     def _require_consent(self) -> None:
+        """Refuse to connect to or through a host that is being locked out, unless the user has agreed."""
         if self.has_suspect_hop and not self.has_consent:
             raise Unresponsive("its login may lead to or through a host that is being locked out")
 
@@ -406,6 +409,7 @@ class Connection:
 
     @property
     def _may_prompt(self) -> bool:
+        """Whether the server may show prompts of its own, as for a second factor."""
         return self.allows_prompts and not self.is_suspect(self)
 
     @property

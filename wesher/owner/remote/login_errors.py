@@ -57,6 +57,7 @@ def _is_dropped(probe: Outcome) -> bool:
 
 
 def has_opaque_proxy(host: Host) -> bool:
+    """Return whether the login goes through a ProxyCommand that is more than a plain jump host."""
     return any(hop.is_opaque for hop in host.route)
 
 
@@ -72,7 +73,7 @@ def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
     has_run_script = probe.status in tuple(Root)  # the probe's script always exits with a value of `Root`
     if not has_run_script:
         raise HostError(
-            *probe.output.decode("latin-1").splitlines()[:3],
+            *probe.output.decode(errors="replace").splitlines()[:3],
             *probe.error_lines[:3],
             "it accepts the login, but does not run commands; use an account that has a shell, and no ForceCommand or "
             "command= in authorized_keys",
@@ -85,7 +86,7 @@ def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
 
 
 def check_sudo(host: Host, done: Outcome) -> None:
-    """Raise HostError if sudo's errors show that no password would help."""
+    """Look through sudo's errors for a cause against which no password would help, and raise HostError with its fix."""
     for symptom, fix in _SUDO_FIXES.items():
         if re.search(symptom, done.errors):
             raise HostError(*done.error_lines, f"cannot become root; {fix}, or log in as root@{host.login.host}")

@@ -5,7 +5,6 @@ The app knows nothing of wesher, but while its tunnel carries a connection, the 
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from ipaddress import IPv4Address
 from typing import Final
 
@@ -30,14 +29,19 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
         return ""
 
     first_hop = host.route[-1].configuration.get("hostname", "")  # the jump host nearest to us, or else the host
-    address = _resolve(first_hop) if is_resolved else None
     via = inventory.guests[guest].via
 
     # With the first hop's address, we may be able to rule the exit out, or to blame it for certain.
-    if address is not None:
-        if not _takes_exit(inventory, guest, address):
+    addresses = paths.look_up(first_hop) if is_resolved else ()
+    ipv4_addresses = [IPv4Address(text) for text in addresses if ":" not in text]  # an exit carries no IPv6
+    if ipv4_addresses:
+        address = ipv4_addresses[0]
+        is_overlay_address = inventory.net is not None and address in inventory.net
+        if is_overlay_address or _find_own_guest(inventory, address) != guest:  # the login doesn't take the exit
             return ""
-        if _is_serving_node(host, inventory, via, first_hop_names=(first_hop, str(address))):
+
+        is_direct_login_to_via = host.name == via and not host.proxy
+        if is_direct_login_to_via or inventory.guest_nets[via].endpoint.host in (first_hop, str(address)):
             return (
                 f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
                 f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
@@ -50,18 +54,6 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
     )
 
 
-def _takes_exit(inventory: Inventory, guest: str, target: IPv4Address) -> bool:
-    """Return whether `target` is outside the mesh, and this computer sends to it as this guest."""
-    is_in_mesh = inventory.net is not None and target in inventory.net
-    return not is_in_mesh and _find_own_guest(inventory, target) == guest
-
-
-def _is_serving_node(host: Host, inventory: Inventory, via: str, first_hop_names: Collection[str]) -> bool:
-    """Return whether the first hop of the login, which goes by these names and addresses, is the node `via`."""
-    is_direct_login = host.name == via and not host.proxy
-    return is_direct_login or inventory.guest_nets[via].endpoint.host in first_hop_names
-
-
 def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
     """Return the guest whose address this computer uses towards `target`."""
     if not inventory.guests:
@@ -70,12 +62,4 @@ def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
     for name, entry in inventory.guests.items():
         if entry.address == source:
             return name
-    return None
-
-
-def _resolve(name: str) -> IPv4Address | None:
-    """Return the first IPv4 address of a name, if it has any. An exit carries no IPv6."""
-    for text in paths.look_up(name):
-        if ":" not in text:
-            return IPv4Address(text)
     return None

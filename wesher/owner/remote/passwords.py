@@ -44,9 +44,9 @@ class Passwords:
         """
         destination = host.login.destination
         sharers = self._find_sharers(destination)  # the destinations in its group, if it has one
-        known_password = self._find_accepted([destination, *sharers])
-        if known_password is not None:
-            if self._try(host, known_password):
+        known_passwords = [self._accepted[other] for other in (destination, *sharers) if other in self._accepted]
+        if known_passwords:
+            if self._try(host, known_passwords[0]):
                 return
             # The host's password has changed, so it no longer shares one with anybody.
             self._leave_group(destination)
@@ -81,13 +81,6 @@ class Passwords:
             self._join_group(destination, suggested_partner)
         else:
             self._last_typed_for = destination
-
-    def _find_accepted(self, destinations: Sequence[str]) -> str | None:
-        """Return the password that has worked for the first of these destinations that has one."""
-        for destination in destinations:
-            if destination in self._accepted:
-                return self._accepted[destination]
-        return None
 
     def stop_sharing(self, destination: str) -> None:
         """Take a destination out of its group, so that it only gets a password that is typed for it."""
@@ -132,30 +125,20 @@ class Passwords:
 
     def _join_group(self, destination: str, partner: str) -> None:
         """Record that `destination` has the same password as `partner`."""
-        groups = self._read_groups_without(destination)
-        partners = _pop_group(groups, partner)
-        groups.append([*partners, destination])
-        self._write_groups(groups)
+        self._leave_group(destination)
+        partners = self._find_sharers(partner) or [partner]
+        other_groups = [group for group in self._read_groups() if partner not in group]
+        self._write_groups([*other_groups, [*partners, destination]])
 
     def _leave_group(self, destination: str) -> None:
         """Record that `destination` shares its password with no other."""
-        self._write_groups(self._read_groups_without(destination))
-
-    def _read_groups_without(self, destination: str) -> list[list[str]]:
-        groups = []
-        for group in self._read_groups():
-            groups.append([member for member in group if member != destination])
-        return groups
+        groups = self._read_groups()
+        for group in groups:
+            if destination in group:
+                group.remove(destination)
+        self._write_groups(groups)
 
     def _write_groups(self, groups: Sequence[Sequence[str]]) -> None:
         lines = [" ".join(group) + "\n" for group in groups if len(group) > 1]
         os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
         write_file(self.path, "".join(lines).encode())
-
-
-def _pop_group(groups: list[list[str]], destination: str) -> list[str]:
-    """Remove the group that has this destination and return it, or else return a new one with only that."""
-    for index, group in enumerate(groups):
-        if destination in group:
-            return groups.pop(index)
-    return [destination]

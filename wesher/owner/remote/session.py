@@ -7,13 +7,13 @@ import shutil
 import signal
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
+from wesher.common import waiting
 from wesher.common.config.settings import Settings
 from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, Login
@@ -81,6 +81,7 @@ class Session:
 
     @property
     def working(self) -> list[str]:
+        """The hosts that haven't been set aside."""
         return [name for name in self.hosts if name not in self.failures]
 
     def avoid(self, suspects: Sequence[Suspect]) -> None:
@@ -104,26 +105,23 @@ class Session:
         `any_will_do`, which means that the command only needs some of the nodes.
         """
         names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
+        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")  # only these servers may show prompts
         for name in names:
-            self.hosts[name] = self._make_host(name, logins[name])
+            login = logins[name]
+            connection = Connection(
+                Target(login.destination),
+                self.directory,
+                self.jump_hosts,
+                allows_prompts=name in prompting or login.destination in prompting,
+                is_suspect=self._watchlist.is_suspect,
+            )
+            self.hosts[name] = Host(name, login, connection)
 
         objections, _ = self.try_each(self._watchlist.find_objection, names)
         for name, objection in objections.items():
             if objection:
                 self._leave_out(self.hosts[name], objection)
         self._enter([name for name in names if name not in self.failures], any_will_do=any_will_do)
-
-    def _make_host(self, name: str, login: Login) -> Host:
-        """Return a host that isn't connected yet. Its server may only show prompts if the user has listed it."""
-        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
-        connection = Connection(
-            Target(login.destination),
-            self.directory,
-            self.jump_hosts,
-            allows_prompts=name in prompting or login.destination in prompting,
-            is_suspect=self._watchlist.is_suspect,
-        )
-        return Host(name, login, connection)
 
     def ask_for_left_out(self, needed: Collection[str], *, any_will_do: bool = False) -> list[str]:
         """Offer to log in to those of the `needed` nodes that `log_in` has skipped, and return the ones that work now.
@@ -172,18 +170,21 @@ class Session:
             self.passwords.stop_sharing(host.login.destination)
 
     def _enter(self, names: Sequence[str], *, any_will_do: bool) -> None:
-        """Log in to these hosts, and become root."""
+        """Log in to these hosts, and set each up to run commands as root, with a sudo password if necessary."""
         for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
+            host = self.hosts[name]
             try:
-                self._become_root(self.hosts[name], probe)
-                self.hosts[name].is_logged_in = True
+                host.root = judge_probe(host, probe, self.trusted)
+                if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
+                    self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
+                host.is_logged_in = True
             except HostError as error:
                 self.failures[name] = error
                 if isinstance(error, WrongPassword) and not any_will_do:
                     self.require([name], "nothing was changed")
 
     def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
-        """Like `_probe`, but where a rate limit may have turned us away, pause and try those hosts again.
+        """Try to log in to each host. Where a rate limit may have turned us away, pause and try again.
 
         We give up once a long pause has helped no host. With `any_will_do` (as for a revocation), we also stop as soon
         as one login works. All hosts pause together, because they may share a limit that any attempt prolongs.
@@ -201,7 +202,11 @@ class Session:
             is_any_refused = any(REFUSED.search(probes[name].errors) for name in limited)
             is_long_pause = is_any_refused or has_short_pause_failed
             pause_s = RATE_LIMIT_S if is_long_pause else _BUSY_PAUSE_S
-            self._wait_out_limit(limited, pause_s)
+            activity = f"turned away; waiting {pause_s:.0f} s in case of a rate limit"
+            with terminal.step(abbreviate_list(limited), activity):
+                waiting.pause(pause_s)
+            for connection in self._connections:
+                connection.failure = None  # or it would repeat that instead of trying again
 
             new_probes = self._probe(limited)
             probes |= new_probes
@@ -209,13 +214,6 @@ class Session:
             if has_pause_failed and is_long_pause:
                 return probes
             has_short_pause_failed = has_pause_failed
-
-    def _wait_out_limit(self, names: Sequence[str], pause_s: float) -> None:
-        """Pause on behalf of these hosts, and then let every connection try again despite its last failure."""
-        with terminal.step(abbreviate_list(names), f"turned away; waiting {pause_s:.0f} s in case of a rate limit"):
-            time.sleep(pause_s)
-        for connection in self._connections:
-            connection.failure = None
 
     def _probe(self, names: Sequence[str]) -> dict[str, process.Outcome]:
         """Try to log in to each host, and return the outcomes of `Host.probe`.
@@ -277,15 +275,6 @@ class Session:
     def _connections(self) -> list[Connection]:
         return [host.connection for host in self.hosts.values()] + list(self.jump_hosts.values())
 
-    def _become_root(self, host: Host, probe: process.Outcome) -> None:
-        """Set up the host to run commands as root, with a sudo password if necessary. Raises HostError if it can't."""
-        host.root = judge_probe(host, probe, self.trusted)
-        if host.root is not Root.PASSWORD:
-            return
-        if host.login.is_local and self._use_ticket(host):
-            return
-        self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
-
     def _use_ticket(self, host: Host) -> bool:
         """Switch the host to sudo's ticket (its cached authentication) if that is valid, and return whether it is.
 
@@ -331,7 +320,7 @@ class Session:
         return results
 
     def one(self, activity: str, work: Callable[[Host], _T], name: str, consequence: str) -> _T:
-        """Like `each`, for one host. If that fails, raise CommandError with the `consequence`, as `require` does."""
+        """Call `work` for one host, and return its result. If it fails, raise CommandError with the `consequence`."""
         results = self.each(activity, work, [name])
         self.require([name], consequence)
         return results[name]
@@ -339,7 +328,8 @@ class Session:
     def try_each(
         self, work: Callable[[Host], _T], names: Iterable[str], limit: int = _MAX_COMMANDS
     ) -> tuple[dict[str, _T], dict[str, HostError]]:
-        """Like `each`, but show nothing, and return the failures instead of setting those hosts aside."""
+        """Call `work` for these hosts in parallel, and return the results and the failures. Unlike `each`, this shows
+        nothing, and sets no host aside."""
         results: dict[str, _T] = {}
         failures: dict[str, HostError] = {}
         pool = ThreadPoolExecutor(limit)
@@ -419,6 +409,7 @@ def _probe_quietly(host: Host) -> process.Outcome:
 
 
 def _probe_on_terminal(host: Host) -> process.Outcome:
+    """Try to log in, and let ssh ask the user, as for a passphrase or about a new host key."""
     with terminal.step(host.name, "logging in; ssh may ask you something", may_ask=True):
         return host.probe(may_ask=True)
 
@@ -433,7 +424,7 @@ def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
 
 
 def read_roots_facts(host: Host) -> Facts:
-    """Like `read_facts`, without asking the agent."""
+    """Ask a node for the facts that root can read without the agent. Raises HostError like `read_facts`."""
     return check_name(host, host.ask(GetFacts(with_agent=False, sent_at=int(clock.wall())), Facts))
 
 
@@ -467,6 +458,7 @@ def check_mesh(host: Host, facts: Facts, inventory: Inventory) -> None:
 
 
 def read_running(host: Host, *, with_statements: bool = False) -> Running:
+    """Ask a node for the state of its running wesher. Raises HostError if that fails, or wesher isn't running."""
     return require_running(read_facts(host, with_statements=with_statements))
 
 
@@ -478,20 +470,13 @@ def require_running(facts: Facts) -> Running:
 
 
 def retry(timeout_s: float, attempt: Callable[[], _T], is_good: Callable[[_T], object] = bool) -> _T:
-    """Call `attempt` until its result `is_good`, and return that.
+    """Ask a host again and again, even after a HostError, until the result `is_good`, and return that.
 
     When time is up, return the last result, or raise the last attempt's HostError.
     """
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            result = attempt()
-            if is_good(result) or time.monotonic() > deadline:
-                return result
-        except HostError:
-            if time.monotonic() > deadline or process.cancelled.is_set():
-                raise
-        process.cancelled.wait(_RETRY_INTERVAL_S)
+    return waiting.retry(
+        timeout_s, attempt, is_good, interval_s=_RETRY_INTERVAL_S, tolerating=HostError, cancelled=process.cancelled
+    )
 
 
 @contextmanager

@@ -119,7 +119,8 @@ class Host:
         return answer
 
     def ask_for_any(self, request: object, kinds: Sequence[type], timeout_s: float = ANSWER_TIMEOUT_S) -> object:
-        """Like `ask`, for an answer of any of these `kinds`. Raises HostError for a refusal or an invalid answer."""
+        """Send a request to `wesher rpc`, and return its answer, which may be of any of these `kinds`. Raises HostError
+        for a refusal or an invalid answer."""
         done = self.run(["wesher", "rpc"], protocol.encode(request), timeout_s)
         try:
             answer = protocol.decode(done.output, *kinds, protocol.Refusal)
@@ -135,7 +136,7 @@ class Host:
         return answer
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
-        """Like `run`, but raise HostError if the command fails."""
+        """Run a command as root, like `run`, and raise HostError if it fails."""
         done = self.run(words, data, timeout_s)
         if done.status:
             raise self.explain(done, f"{words[0]} has failed with status {done.status}")
@@ -250,6 +251,7 @@ class Host:
 
     @property
     def needs_terminal(self) -> bool:
+        """Whether ssh had to ask the user something in order to log in, and so will again."""
         return any(hop.has_asked for hop in self.route)
 
     @property
@@ -272,10 +274,12 @@ class Host:
 
     @property
     def configuration(self) -> Mapping[str, str]:
+        """What `ssh -G` says about the host, which is nothing for this computer."""
         return self.connection.configuration if self.route else {}
 
     @property
     def proxy(self) -> str:
+        """The ProxyJump or ProxyCommand through which ssh reaches the host, or ""."""
         return self.connection.proxy if self.route else ""
 
     @property

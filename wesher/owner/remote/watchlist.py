@@ -70,6 +70,7 @@ class _Endpoint(NamedTuple):
         return any(address in net for address in self.addresses)
 
     def is_same_sshd(self, other: _Endpoint) -> bool:
+        """Return whether the two certainly lead to one ssh server: the same host, port and proxy."""
         if (self.port, self.proxy) != (other.port, other.proxy):
             return False
         return self.hostname == other.hostname or bool(self.addresses & other.addresses)
@@ -92,6 +93,7 @@ class Watchlist:
         self._locate_all(targets)
 
     def has_name(self, name: str) -> bool:
+        """Return whether a node is a suspect itself, by its name or its token's pattern."""
         return matches([suspect.name for suspect in self.suspects], name)
 
     def is_suspect(self, hop: Connection) -> bool:
@@ -226,6 +228,7 @@ class Watchlist:
         return self._configurations[target]
 
     def _resolve(self, hostname: str) -> frozenset[Address]:
+        """Return the addresses of a name, or the address that it is. Each name is only looked up once."""
         if hostname not in self._addresses:
             try:
                 addresses = [_parse_address(hostname)]
@@ -284,6 +287,7 @@ def _get_proxy(configuration: Mapping[str, str]) -> str:
 
 
 def _normalise(destination: str) -> str:
+    """Return the host of an ssh destination, in lower case and without a trailing dot."""
     return Login(destination).host.lower().removesuffix(".")
 
 
