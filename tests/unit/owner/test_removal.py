@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.unit.owner.desk import Desk
@@ -107,6 +109,28 @@ def test_the_question_names_the_subnets_that_lose_their_only_gateway(desk: Desk,
     desk.succeed("apply")
     assert "192.168.7.0/24" not in desk.succeed(f"{verb} gw1").screen
     assert "192.168.7.0/24" in desk.succeed(f"{verb} gw2").asked[0]
+
+
+def test_the_question_says_when_the_last_public_node_goes(desk: Desk) -> None:
+    _, _, *homes = desk.own("hub1", "hub2", "home1", "home2")
+    hubs = tuple(Member(name=Name(name), state="alive", is_hidden=False) for name in ("hub1", "hub2"))
+    for home in homes:
+        home.is_hidden = True
+        home.lie_about_itself(members=hubs)
+    assert "last public node" not in desk.succeed("remove hub1").screen
+
+    for home in homes:
+        home.lie_about_itself(members=hubs[1:])
+    assert "last public node" in desk.succeed("remove hub2").asked[0]
+
+
+def test_the_fix_for_a_second_mesh_leaves_the_first_alone(desk: Desk) -> None:
+    _, web1 = desk.own("db1", "web1")
+    desk.file.write_text(desk.file.read_text().replace('ssh = "web1"', 'ssh = "web1"\nunit = "wesher@lab"'))
+    desk.succeed("trust")
+    web1.fall_silent()
+    (fix,) = re.findall("run there: (.*)", desk.succeed("remove web1").out)
+    assert ("leave" in fix, "lab" in fix) == (True, True)
 
 
 @pytest.mark.parametrize("command", ["status", "plan"])

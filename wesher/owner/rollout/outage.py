@@ -107,3 +107,16 @@ def warn_of_lost_subnets(
         terminal.warn(
             f"this takes away the only gateway to {abbreviate_list(subnets)}, which the mesh then cannot reach"
         )
+
+
+def warn_of_lost_relay(nodes: Mapping[str, Running], lost_nodes: Collection[str]) -> None:
+    """Warn if the last public node goes, and leaves several behind NAT or a firewall, as the running `nodes` see it."""
+    is_hidden = {
+        member.name.raw: member.is_hidden for member in census.list_others(nodes.values(), nodes) if member.is_expected
+    }
+    is_hidden |= {name: node.is_hidden for name, node in nodes.items()}
+
+    staying = [name for name in is_hidden if not matches(lost_nodes, name)]
+    is_public_node_lost = any(is_hidden[name] is False for name in is_hidden.keys() - staying)  # None means unknown
+    if is_public_node_lost and len(staying) > 1 and all(is_hidden[name] for name in staying):
+        terminal.warn("this takes away the last public node, so nodes in different networks may lose their tunnels")

@@ -32,7 +32,13 @@ from wesher.owner.remote.session import Session, check_name, read_facts, read_ro
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.rollout.consent import Consent
 from wesher.owner.rollout.guest_revocation import GuestRevocation, describe_renamed, find_guests, require_cut_off
-from wesher.owner.rollout.outage import Outage, list_lost_subnets, read_gateways, warn_of_lost_subnets
+from wesher.owner.rollout.outage import (
+    Outage,
+    list_lost_subnets,
+    read_gateways,
+    warn_of_lost_relay,
+    warn_of_lost_subnets,
+)
 from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
 from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.signing.record import OwnerRecord
@@ -108,7 +114,10 @@ class Revocation:
         lost_nodes = list_suspects(inventory, record, names)
         self.outage = Outage(inventory, lost_nodes, self.guests.list_addresses(), lost_subnets)
         self.outage.protect_logins(paths, self.cut_off)
-        warn_of_lost_subnets(gateways, census.list_running(self.facts), names, inventory)
+
+        running_nodes = census.list_running(self.facts)
+        warn_of_lost_subnets(gateways, running_nodes, names, inventory)
+        warn_of_lost_relay(running_nodes, names)
 
     def _read_record(self) -> OwnerRecord:
         """Return what the user has signed, unless only guests are revoked. Raises CommandError if one of the file's
