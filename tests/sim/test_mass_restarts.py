@@ -12,7 +12,7 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic, list_all_pauses
-from wesher.admin.settings.trial import WAIT_S
+from wesher.admin.settings.baseline import WAIT_S
 from wesher.owner.changes.turns import TURN_SIZES
 
 MAX_RESTART_S = 5.0

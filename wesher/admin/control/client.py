@@ -27,6 +27,7 @@ from wesher.common.ipc.control_socket import connect_control_socket
 from wesher.common.ipc.public_file import request_view
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.parsing.bounded_json import WrongForm, parse_json
+from wesher.common.waiting import pause
 from wesher.common.wording.advice import get_setup
 from wesher.common.wording.faults import Fault
 
@@ -221,7 +222,7 @@ def _connect_before(connect: Callable[[], socket.socket], deadline: float) -> so
         try:
             return connect()
         except BlockingIOError:
-            time.sleep(min(_RETRY_INTERVAL_S, _remaining_seconds(deadline)))
+            pause(min(_RETRY_INTERVAL_S, _remaining_seconds(deadline)))
 
 
 def _remaining_seconds(deadline: float) -> float:

@@ -22,6 +22,7 @@ from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.files import read_text
 from wesher.common.host.reader import delegate
+from wesher.common.waiting import FOREVER, poll
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name, format_duration
@@ -123,10 +124,8 @@ def _parse_endpoint_address(endpoint: str) -> Address:
 
 def watch_tunnel(first: Sample, read_sample: Callable[[], Sample]) -> Sighting:
     """Poll a guest's tunnel, and return whether packets have arrived since the `first` sample, and from where."""
-    began = time.monotonic()
     endpoints = [first.endpoint]
-    while True:
-        time.sleep(_POLL_INTERVAL_S)
+    for elapsed_s in poll(FOREVER, _POLL_INTERVAL_S):
         sample = read_sample()
         if sample.endpoint != endpoints[-1]:
             endpoints.append(sample.endpoint)
@@ -138,8 +137,9 @@ def watch_tunnel(first: Sample, read_sample: Callable[[], Sample]) -> Sighting:
             limit_s = _MIN_WATCH_S  # a second device with the same key may still show up
         else:
             limit_s = MAX_SILENCE_S  # by then, a keepalive is overdue
-        if sighting.is_alternating or time.monotonic() - began >= limit_s:
-            return sighting
+        if sighting.is_alternating or elapsed_s >= limit_s:
+            break
+    return sighting
 
 
 def is_next_to(status: NodeStatus, source: Address, destination: Address) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import socket
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -43,6 +42,7 @@ from wesher.common.host.files import identify_file
 from wesher.common.host.release import is_in_container
 from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, UserError
+from wesher.common.waiting import pause
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
@@ -86,7 +86,7 @@ class TunnelExaminer:
         if find_admission_fault(self._status):  # the other nodes ignore this one, so it has no tunnels to examine
             return [str(problem) for problem in self._status.problems]
         if any(find_faults(self._status)):  # give brief faults time to pass
-            time.sleep(HEALING_S)
+            pause(HEALING_S)
             self._refresh_status()
 
         errors = []

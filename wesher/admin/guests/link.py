@@ -33,6 +33,7 @@ from wesher.common.output.messages import CommandError, UserError
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
+from wesher.common.waiting import retry
 from wesher.common.wire.endpoint import is_private
 from wesher.gateway import state, upkeep
 from wesher.gateway.exit_filter import EXIT_FILTER_FILE, format_exit_filter, read_exit_filter
@@ -289,12 +290,7 @@ def require_unclaimed(text: str) -> None:
 
 def _await_names(address: Address) -> bool:
     """Wait for the name server at this address, and return whether it has answered in time."""
-    deadline = time.monotonic() + _NAMES_START_S
-    while time.monotonic() < deadline:
-        if names.is_answering(address, _NAMES_TIMEOUT_S):
-            return True
-        time.sleep(0.2)
-    return False
+    return retry(_NAMES_START_S, lambda: names.is_answering(address, _NAMES_TIMEOUT_S))
 
 
 def _describe_names_log() -> str:

@@ -9,20 +9,21 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final
 
 from wesher.admin.installer import layout, progress, release_file, selinux, services
-from wesher.admin.installer.health import Baseline, await_health, describe_overlaps, take_baselines
+from wesher.admin.installer.health import describe_overlaps, take_baselines
 from wesher.admin.installer.progress import Answer, Stage
+from wesher.admin.settings.baseline import Baseline, await_recovery
 from wesher.common.host.files import read_text, sync_directory, umask, write_file
 from wesher.common.host.programs import run_program
 from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import show_unit, systemctl
+from wesher.common.waiting import retry
 from wesher.launcher.wireguard.route_probes import remove_probe_exemptions
 
 STEADY_S: Final = 10.0
@@ -32,7 +33,6 @@ ANSWER_WAIT_S: Final = 60.0
 """How long the owner then has to log in again, and to check the nodes that may depend on this one."""
 
 _INSTALL_TIMEOUT_S: Final = 90.0  # as long as systemd gives a unit to start
-_POLL_INTERVAL_S: Final = 0.2
 
 _WITHOUT_TRIAL: Final = "if the release isn't to blame, install its file on this host yourself, which skips this test"
 """Any member can fail a trial, by holding a connection and falling silent, and so can the agent."""
@@ -162,7 +162,7 @@ def _test(trial: Trial, baselines: Sequence[Baseline]) -> str:
 def _find_fault(trial: Trial, baselines: Sequence[Baseline], first_starts: Mapping[str, str], steady_s: float) -> str:
     """Wait until the node has worked for `steady_s`, and return what is wrong, or "". A service that has stopped or
     restarted since `first_starts` is reported before anything else."""
-    regression = await_health(baselines, steady_s)
+    regression = await_recovery(baselines, steady_s=steady_s)
     starts = services.identify_starts(trial.units)
     for unit in trial.units:
         if not starts[unit] or starts[unit] != first_starts[unit]:
@@ -178,11 +178,7 @@ def _find_fault(trial: Trial, baselines: Sequence[Baseline], first_starts: Mappi
 def _await_answer() -> str:
     """Wait for the owner's answer. Return "" if it is to keep the release, and otherwise why that must go."""
     progress.report(Stage.READY)
-    deadline = time.monotonic() + ANSWER_WAIT_S
-    answer = progress.read_answer()
-    while answer is Answer.NONE and time.monotonic() < deadline:
-        time.sleep(_POLL_INTERVAL_S)
-        answer = progress.read_answer()
+    answer = retry(ANSWER_WAIT_S, progress.read_answer, is_good=lambda answer: answer is not Answer.NONE)
     progress.report(Stage.BUSY)
 
     if answer is Answer.KEEP:
@@ -208,7 +204,7 @@ def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
 
     _restart_with_previous(trial)
     health_baselines = baselines or take_baselines()
-    remaining_fault = await_health(health_baselines)
+    remaining_fault = await_recovery(health_baselines, steady_s=0)
 
     _close_trial()
     if may_delete_new_release:
@@ -250,7 +246,7 @@ def finish() -> None:
         if layout.get_package_format():
             baselines = take_baselines()
             release_file.register(locate_file())  # which restarts the services once more
-            if fault := await_health(baselines):
+            if fault := await_recovery(baselines, steady_s=0):
                 raise UserError(fault)
         with layout.lock():
             layout.remove_old_releases()

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import BinaryIO, Final
@@ -26,6 +25,7 @@ from wesher.common.host.programs import run_program
 from wesher.common.host.release import ROOT, find_release, is_in_container
 from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import MIN_SYSTEMD_VERSION, can_run_services
+from wesher.common.waiting import poll
 
 _MAX_WAIT_S: Final = 20.0  # then wesher-owner asks again, so that its connection is never idle for long
 _POLL_INTERVAL_S: Final = 0.5
@@ -120,8 +120,7 @@ def _receive(source: BinaryIO, release: str, *, is_in_use: bool) -> None:
 
 def await_stage(stages: Collection[Stage]) -> Progress:
     """Wait a while for one of `stages` or for the end of the upgrade, and report it as busy if neither has come."""
-    deadline = time.monotonic() + _MAX_WAIT_S
-    while time.monotonic() < deadline:
+    for _ in poll(_MAX_WAIT_S, _POLL_INTERVAL_S):
         supervisor.resume()
         has_ended = not supervisor.is_trial_open() and not supervisor.is_running()
         latest = progress.read()
@@ -130,5 +129,4 @@ def await_stage(stages: Collection[Stage]) -> Progress:
             return Progress(Stage.FAILED, f"the upgrade was interrupted, and {installed} is installed")
         if has_ended or latest.stage in stages:
             return latest
-        time.sleep(_POLL_INTERVAL_S)
     return Progress(Stage.BUSY)

@@ -8,7 +8,6 @@ a disk image without the rest of the node's state, or if the token only admits t
 from __future__ import annotations
 
 import os
-import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -21,6 +20,7 @@ from wesher.common.config.options import parse_overlay_net, parse_owners
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError
+from wesher.common.waiting import retry
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import find_kept_name
@@ -35,8 +35,6 @@ FOREIGN_KEY_FAULTS: Final = frozenset((Fault.IS_COPY, Fault.APPROVED_AS_OTHER))
 _NAME_FAULTS: Final = frozenset((Fault.KEY_SHARED, Fault.TOKEN_NAME_TAKEN))
 """Another host has this node's name. Of the two, the one that has been renamed gives way."""
 
-_POLL_INTERVAL_S: Final = 0.2
-
 
 class NodeChoice(NamedTuple):
     name: str
@@ -45,12 +43,9 @@ class NodeChoice(NamedTuple):
 
 def read_settled_status(service: InstalledService) -> NodeStatus | None:
     """Return the daemon's status, after giving it time to learn whether this host is a copy of another node."""
-    deadline = time.monotonic() + SEARCH_TIMEOUT_S
-    status = service.read_status()
-    while Fault.SEEKING_ORIGINAL in list_faults(status) and time.monotonic() < deadline:
-        time.sleep(_POLL_INTERVAL_S)
-        status = service.read_status()
-    return status
+    return retry(
+        SEARCH_TIMEOUT_S, service.read_status, lambda status: Fault.SEEKING_ORIGINAL not in list_faults(status)
+    )
 
 
 def list_faults(status: NodeStatus | None) -> set[Fault]:

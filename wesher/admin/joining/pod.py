@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import base64
 import os
-import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -31,6 +30,7 @@ from wesher.common.host.files import write_file
 from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, warn
 from wesher.common.service.systemd import Service
+from wesher.common.waiting import poll, retry
 from wesher.common.wording.text import Name
 
 WAIT_S: Final = 60.0
@@ -102,75 +102,46 @@ def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeSta
     Raises UserError unless the node has started, is signed and has a tunnel within WAIT_S. Raises ValueError for an
     invalid setting.
     """
-    pod = _describe_as_service(environment)
-    signing = SelfSigning.of(pod, _settle_owners(invitation, environment))
+    # A pod has only an environment, and no systemd unit or settings file.
+    unit = Service(words=(), variables=environment, settings={}, helper=None)
+    pod = InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
+    signing = SelfSigning.of(pod, _settle_owners(invitation, environment))  # only an autoscaling token can sign
 
-    deadline = time.monotonic() + WAIT_S
-    has_signing_failed = False
-    if signing is not None:  # only an autoscaling token can sign
-        has_signing_failed = not _sign_before(deadline, signing)
-    has_tunnel = False
-    if not has_signing_failed:
-        has_tunnel = _await_tunnels(pod, deadline)
+    is_signed = signing is None
+    tunnels_work: list[bool] = []
+    for _ in poll(WAIT_S, _POLL_INTERVAL_S):
+        if signing is not None and not is_signed:
+            is_signed = signing.sign(pod.read_status())
+        if is_signed:
+            tunnels_work = _test_tunnels(pod)
+        if any(tunnels_work):
+            break
+
+    # The other tunnels only get a moment, because one node that is down must not keep the pod from starting.
+    if any(tunnels_work) and not all(tunnels_work):
+        retry(
+            MAX_DEFERRAL_S, lambda: _test_tunnels(pod), lambda works: works and all(works), interval_s=_POLL_INTERVAL_S
+        )
 
     # The agent only answers once the names of the peers with working tunnels are written. So after this call, the
     # application can resolve those names.
     status = pod.read_status()
     if status is None:
         raise CommandError("the node has not started; see the logs of the containers wesher-helper and wesher-agent")
-    if has_signing_failed:  # the node is running, so the cause is that the helper's settings don't fit this token
+    if not is_signed:  # the node is running, so the cause is that the helper's settings don't fit this token
         raise CommandError("the node runs with the settings of another token; delete the pod")
-    if not has_tunnel:
+    if not any(tunnels_work):
         for line in TunnelExaminer(pod.daemon).explain_status():
             warn(line)
         raise CommandError("no node has responded through its tunnel yet, so the application has to wait")
     return status
 
 
-def _describe_as_service(environment: Mapping[str, str]) -> InstalledService:
-    """Return a stand-in service for the pod, which has only an environment, and no systemd unit or settings file."""
-    unit = Service(words=(), variables=environment, settings={}, helper=None)
-    return InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
-
-
-def _sign_before(deadline: float, signing: SelfSigning) -> bool:
-    """Keep trying to sign the node, and return whether that has succeeded in time."""
-    is_signed = False
-    while not is_signed and time.monotonic() < deadline:
-        is_signed = signing.sign(signing.service.read_status())
-        time.sleep(_POLL_INTERVAL_S)
-    return is_signed
-
-
-def _await_tunnels(pod: InstalledService, deadline: float) -> bool:
-    """Wait until the `deadline` for a first tunnel to work, and return whether one has. If so, also wait briefly for
-    the others."""
-    while time.monotonic() < deadline:
-        status = pod.read_status()
-        if status is not None:
-            tunnels_work = _test_tunnels(pod, status)
-            if any(tunnels_work):
-                if not all(tunnels_work):
-                    _await_remaining_tunnels(pod)
-                return True
-        time.sleep(_POLL_INTERVAL_S)
-    return False
-
-
-def _await_remaining_tunnels(pod: InstalledService) -> None:
-    """Wait until the tunnels to all live peers work. Give up after MAX_DEFERRAL_S, because one node that is down must
-    not keep the pod from starting."""
-    deadline = time.monotonic() + MAX_DEFERRAL_S
-    time.sleep(_POLL_INTERVAL_S)  # the caller has just tested them
-    while time.monotonic() < deadline:
-        status = pod.read_status()
-        if status is not None and all(_test_tunnels(pod, status)):
-            return
-        time.sleep(_POLL_INTERVAL_S)
-
-
-def _test_tunnels(pod: InstalledService, status: NodeStatus) -> list[bool]:
-    """Return, for each live peer, whether its tunnel works."""
+def _test_tunnels(pod: InstalledService) -> list[bool]:
+    """Return, for each live peer, whether its tunnel works. There are none while the agent doesn't answer."""
+    status = pod.read_status()
+    if status is None:
+        return []
     live_peers = [peer for peer in status.peers if peer.state == "alive"]
     return [proof.works for proof in prove_tunnels(live_peers, pod.daemon).values()]
 

@@ -9,7 +9,6 @@ The name and keys to sign come from the running helper, because the agent could 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
@@ -29,6 +28,7 @@ from wesher.common.config.options import parse_owners, parse_routes
 from wesher.common.host.clock import format_date, seconds_since_2020
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError
+from wesher.common.waiting import retry
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
 
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from wesher.common.service.running_helper import ConfiguredSettings
 
 _CERTIFICATES_PER_REQUEST: Final = 8  # the agent reads 4 KiB
-
-_POLL_INTERVAL_S: Final = 0.2
 
 
 def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitation:
@@ -178,14 +176,11 @@ class SelfSigning:
     def sign_once_running(self) -> None:
         """Sign the node as soon as its daemon runs, because the first start creates the keys to sign. Raises UserError
         like `sign`, and if the daemon doesn't start in time."""
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not self.sign(self.service.read_status()):
-            if time.monotonic() > deadline:
-                raise CommandError(
-                    "the service has not started, so the token has not signed this node; see `journalctl -u "
-                    f"{self.service.name}`, and try again"
-                )
-            time.sleep(_POLL_INTERVAL_S)
+        if not retry(START_TIMEOUT_S, lambda: self.sign(self.service.read_status())):
+            raise CommandError(
+                "the service has not started, so the token has not signed this node; see `journalctl -u "
+                f"{self.service.name}`, and try again"
+            )
 
     def _is_granted_by(self, owners: tuple[bytes, ...]) -> bool:
         return is_signed(owners, self.net, self.grant.signed.statement, self.grant.signature)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import base64
 import os
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -26,7 +25,7 @@ from wesher.admin.settings.clients import list_clients, list_contacted, list_tra
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity import (
     Approval,
-    Baseline,
+    IdentityBaseline,
     IdentityTrial,
     check_is_free,
     prepare_record,
@@ -55,6 +54,7 @@ from wesher.common.rpc.protocol import (
     PrepareIdentity,
     Trying,
 )
+from wesher.common.waiting import FOREVER, pause, retry
 from wesher.common.wire.envelope import GossipKey
 from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import read_public_key
@@ -154,7 +154,7 @@ def begin(unit: str, request: ChangeIdentity) -> Trying:
 
         # Connections to the cluster port are gossip, and need not survive the change.
         clients = [client for client in list_clients() if str(client.port) != settings.get_text("cluster-port")]
-        baseline = Baseline.take(daemon, clients)
+        baseline = IdentityBaseline.take(daemon, clients)
         record = prepare_record(file, settings, change.old, change.new)
         trial = IdentityTrial(unit, file, daemon, baseline, record, change.approval)
 
@@ -259,8 +259,8 @@ def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
 
     try:
         _leave_login_session()
-        _await_parent_exit(parent_pid)
-        time.sleep(_HANDOVER_S)  # let the parent's answer reach the owner before `run` takes the tunnels down
+        retry(FOREVER, lambda: os.getppid() != parent_pid, interval_s=_POLL_INTERVAL_S)  # an orphan gets another parent
+        pause(_HANDOVER_S)  # let the parent's answer reach the owner before `run` takes the tunnels down
 
         run()
         os.unlink(_locate_failure(file))
@@ -278,11 +278,6 @@ def _leave_login_session() -> None:
         os.dup2(nowhere, fd)
 
 
-def _await_parent_exit(parent_pid: int) -> None:
-    while os.getppid() == parent_pid:  # an orphan gets another parent
-        time.sleep(_POLL_INTERVAL_S)
-
-
 def _find_login_fault(file: SettingsFile) -> str:
     """Wait for the owner to log in again. Return the fault if they don't, or "" if there is none."""
     if _await_owner(file):
@@ -296,10 +291,8 @@ def _await_owner(file: SettingsFile) -> bool:
     This creates an empty file as a flag, which the owner's poll deletes (see `report`).
     """
     flag = _locate_waiting_flag(file)
-    deadline = time.monotonic() + CONFIRM_TIMEOUT_S
     write_file(flag, b"", durable=False)
-    while os.path.exists(flag) and time.monotonic() < deadline:
-        time.sleep(_POLL_INTERVAL_S)
+    retry(CONFIRM_TIMEOUT_S, lambda: not os.path.exists(flag), interval_s=_POLL_INTERVAL_S)
 
     try:
         os.unlink(flag)

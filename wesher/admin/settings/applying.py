@@ -12,15 +12,16 @@ from wesher.admin.approvals.identity import refuse_unsigned_change
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.settings.access import leave_out_former_guests, list_guest_nets
+from wesher.admin.settings.baseline import take_baseline
 from wesher.admin.settings.clients import Client, list_clients
 from wesher.admin.settings.file import SettingsFile
-from wesher.admin.settings.identity import Baseline, IdentityTrial, check_is_free, prepare_record
-from wesher.admin.settings.identity_record import Identity, IdentityRecord
+from wesher.admin.settings.identity import IdentityBaseline, IdentityTrial, check_is_free, prepare_record
+from wesher.admin.settings.identity_record import Identity
 from wesher.admin.settings.journal import read_messages
 from wesher.admin.settings.planning import SettingsPlan, get_daemon
 from wesher.admin.settings.service import GATEWAY_UNIT, list_units, restart
-from wesher.admin.settings.trial import Trial, observe_baseline
-from wesher.admin.settings.verdict import NAMESAKE_FAULTS, find_witnesses
+from wesher.admin.settings.trial import try_settings
+from wesher.admin.settings.verdict import NAMESAKE_FAULTS
 from wesher.common.config.options import GUESTS_FILE, NODE_NAME_OPTION
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
@@ -70,7 +71,10 @@ def apply_plan(
 
     began = time.time()
     if force:
-        _restart_without_trial(unit, file, plan.text, list_other_units(plan))
+        ignore_signals()
+        file.write(plan.text)
+        if fault := restart(unit, list_other_units(plan)):
+            raise CommandError(f"the settings are saved, but {fault}")
         is_tested = False
     else:
         is_tested = _restart_on_trial(unit, file, plan, list_other_units(plan), note)
@@ -108,13 +112,6 @@ def _describe_local_overlaps(options: StartOptions) -> list[str]:
     return [str(overlap) for overlap in find_overlaps(SubnetSettings(accepted, inside))]
 
 
-def _restart_without_trial(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:
-    ignore_signals()
-    file.write(text)
-    if fault := restart(unit, other_units):
-        raise CommandError(f"the settings are saved, but {fault}")
-
-
 def _restart_on_trial(
     unit: str, file: SettingsFile, plan: SettingsPlan, other_units: Sequence[str], note: Callable[[str], None]
 ) -> bool:
@@ -146,11 +143,9 @@ def _restart_on_trial(
         identity_trial.run(plan.text, other_units, mtu_to_test)
         return identity_trial.before.observation.has_tunnel
 
-    before = observe_baseline(daemon, clients, guest_nets)
-    witnesses = find_witnesses(daemon)  # the nodes that answer now, and must still answer after the change
-    trial = Trial(unit, file, daemon, clients, before, witnesses, guest_nets)
-    trial.run(plan.text, other_units, mtu_to_test)
-    return before.has_tunnel
+    baseline = take_baseline(daemon, clients, guest_nets)
+    try_settings(unit, file, plan.text, baseline, other_units, mtu_to_test)
+    return baseline.observation.has_tunnel
 
 
 def _find_overlay_addr(daemon: Daemon) -> Address | None:
@@ -194,18 +189,10 @@ def _plan_identity_change(
         return None
     check_is_free(daemon, new_name, new.address)
 
-    before = Baseline.take(daemon, clients)
-    record = _prepare_name_record(file, old, before, former_name, new_name)
+    # Once the trial is over, the mesh is told to forget each recorded name that the node doesn't have. If another node
+    # has the former name too, that must not happen, so the new name is recorded in its place.
+    before = IdentityBaseline.take(daemon, clients)
+    if NAMESAKE_FAULTS.intersection(before.observation.problems):
+        former_name = new_name
+    record = prepare_record(file, old, old=Identity(former_name), new=Identity(new_name))
     return IdentityTrial(unit, file, daemon, before, record)
-
-
-def _prepare_name_record(
-    file: SettingsFile, settings: Settings, before: Baseline, former_name: str, new_name: str
-) -> IdentityRecord:
-    """Return the record of the node's names before and after a trial. Once the trial is over, the mesh is told to
-    forget each recorded name that the node doesn't have."""
-    is_former_name_shared = bool(NAMESAKE_FAULTS.intersection(before.observation.problems))
-    if is_former_name_shared:
-        # The mesh must not forget the other node that has the former name. So record the new name in its place.
-        return prepare_record(file, settings, old=Identity(new_name), new=Identity(new_name))
-    return prepare_record(file, settings, old=Identity(former_name), new=Identity(new_name))

@@ -15,7 +15,6 @@ Without an owner, retiring a name is `wesher forget`.
 from __future__ import annotations
 
 import base64
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,71 +24,77 @@ from privhelper.addressing import Address
 from wesher.admin.control.answers import NodeStatus, OwnNode
 from wesher.admin.control.command_answers import AcceptedStatements, Forgotten, ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.settings.baseline import NAMESAKE_WAIT_S, Baseline, Regression, await_recovery, take_baseline
 from wesher.admin.settings.clients import Client, list_listening_ports
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import Identity, IdentityRecord
 from wesher.admin.settings.service import restart, start_guard
-from wesher.admin.settings.trial import NAMESAKE_WAIT_S, SETTLE_S, observe_baseline
 from wesher.admin.settings.verdict import (
-    MAX_WITNESSES,
-    Observation,
-    choose_witnesses,
-    find_regression,
     list_answering,
     list_carriers,
-    observe,
 )
 from wesher.common.config.settings import Settings
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.service.systemd import systemctl
-from wesher.common.wording.text import Name, abbreviate_list
+from wesher.common.waiting import FOREVER, poll
+from wesher.common.wording.text import abbreviate_list
 from wesher.launcher.approved_name import read_public_key
 
 RETIRE_TIMEOUT_S: Final = 600.0
 """How long the guard tries to retire an identity. After a power cut, the network may take a while to come back."""
 
-_RETRY_INTERVAL_S: Final = 1.0
+_RETRY_INTERVAL_S: Final = 2.0
 
 
-@dataclass(frozen=True, slots=True)
-class Baseline:
+@dataclass(frozen=True, kw_only=True)
+class IdentityBaseline(Baseline):
     """What works under the old identity.
 
-    overlay_clients    the clients of the overlay address. They lose their connections if it changes, but must be able
-                       to open new ones
-    other_clients      all other clients, whose connections must survive
-    witnesses          the nodes that answer through their tunnels
+    The `overlay_clients` are those of the overlay address. They lose their connections if it changes, and so aren't
+    among the `clients`, but they must be able to open new ones.
     """
 
     node: OwnNode
     overlay_clients: Sequence[Client]
-    other_clients: Sequence[Client]
-    observation: Observation
-    witnesses: Collection[Name]
 
     @classmethod
-    def take(cls, daemon: Daemon, clients: Sequence[Client]) -> Baseline:
+    def take(cls, daemon: Daemon, clients: Sequence[Client]) -> IdentityBaseline:
         """Test what works now. Raises UserError if the agent doesn't answer."""
-        # A change of the overlay address is bound to end the connections to it, so only observe the other connections.
         own_address = daemon.get(NodeStatus).node.overlay_addr
         overlay_clients = [client for client in clients if client.local == own_address]
-        other_clients = [client for client in clients if client not in overlay_clients]
-        observation = observe_baseline(daemon, other_clients)
+        baseline = take_baseline(daemon, [client for client in clients if client not in overlay_clients])
 
-        # The witnesses are the peers that answer now, and so must answer after the change too.
         status = daemon.get(NodeStatus)  # read again, because observing takes a while
-        candidates = choose_witnesses(status, MAX_WITNESSES)  # a sample of all peers
-        for client in overlay_clients:
-            candidates += list_carriers(status, client.address)  # the peers whose tunnels this client may use
-        witnesses = list_answering(candidates, daemon)
+        carriers = [peer for client in overlay_clients for peer in list_carriers(status, client.address)]
+        witnesses = {*baseline.witnesses, *list_answering(carriers, daemon)}
         return cls(
-            node=status.node,
-            overlay_clients=overlay_clients,
-            other_clients=other_clients,
-            observation=observation,
-            witnesses=witnesses,
+            daemon, baseline.clients, baseline.observation, witnesses, node=status.node, overlay_clients=overlay_clients
         )
+
+    def check(self, mtu: int) -> Regression | None:
+        """Like `Baseline.check`. Anything may take long to heal, since the others must give up the old node first."""
+        try:
+            text = self._find_identity_fault(self.daemon.get(NodeStatus))
+        except UserError:
+            text = "the agent does not answer"
+        regression = Regression(text) if text else super().check(mtu)
+        return regression and regression._replace(limit_s=NAMESAKE_WAIT_S)
+
+    def _find_identity_fault(self, status: NodeStatus) -> str:
+        if self.node.approved and not status.node.approved:
+            return "this node is not approved"
+
+        # A server that is bound to the old address, as sshd is with ListenAddress, doesn't follow.
+        address = status.node.overlay_addr
+        if address != self.node.overlay_addr:
+            for client in self.overlay_clients:
+                if client.port not in list_listening_ports(address)["tcp"]:
+                    return f"nothing listens on port {client.port} of {address}"
+
+        # A tunnel that is left over from the old identity proves nothing.
+        missing = set(self.witnesses) - {peer.name for peer in status.peers if peer.state == "alive"}
+        return f"the tunnel to {abbreviate_list(sorted(missing))} does not work" if missing else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +115,7 @@ class IdentityTrial:
     unit: str
     file: SettingsFile
     daemon: Daemon
-    before: Baseline
+    before: IdentityBaseline
     record: IdentityRecord
     approval: Approval | None = None
 
@@ -126,12 +131,7 @@ class IdentityTrial:
         ignore_signals()
         self._begin(text)
 
-        fault = self._rejoin(other_units)
-        if not fault:
-            fault = self._await_recovery(mtu)
-        if not fault:
-            fault = find_extra_fault()
-
+        fault = self._rejoin(other_units) or await_recovery([self.before], mtu=mtu) or find_extra_fault()
         if fault:
             remaining_fault = self._roll_back()
             outcome = f"but {remaining_fault}" if remaining_fault else "and work"
@@ -146,9 +146,7 @@ class IdentityTrial:
         fault = self._rejoin()
         self.file.end_trial()
         self._retire_loser()
-        if fault:
-            return fault
-        return self._await_recovery()
+        return fault or await_recovery([self.before])
 
     def _begin(self, text: str) -> None:
         """Record the change, and put the new settings and any new key in place.
@@ -170,57 +168,6 @@ class IdentityTrial:
         with suppress(UserError):  # the agent isn't running
             systemctl("kill", "--kill-who=main", "--signal=USR1", self.unit)
         return restart(self.unit, other_units)
-
-    def _await_recovery(self, mtu: int = 0) -> str:
-        """Return "" once two tests in a row have found no fault, or else the last fault when time is up."""
-        deadline = time.monotonic() + NAMESAKE_WAIT_S
-        has_passed = False
-        while True:
-            fault = self._find_fault(mtu)
-            if not fault and has_passed:
-                return ""
-            if fault and time.monotonic() > deadline:
-                return fault
-            has_passed = not fault
-            time.sleep(SETTLE_S if has_passed else _RETRY_INTERVAL_S)
-
-    def _find_fault(self, mtu: int) -> str:
-        """Test the node once, and return what has stopped working since the baseline, or ""."""
-        before = self.before
-        try:
-            status = self.daemon.get(NodeStatus)
-            if before.node.approved and not status.node.approved:
-                return "this node is not approved"
-
-            address = status.node.overlay_addr
-            locked_out_clients = self._list_locked_out_clients(address)
-            if locked_out_clients:
-                return f"nothing listens on port {locked_out_clients[0].port} of {address}"
-
-            lost_peers = self._list_lost_peers(status)
-            if lost_peers:
-                return f"the tunnel to {abbreviate_list(lost_peers)} does not work"
-        except UserError:
-            return "the agent does not answer"
-
-        # The clients of this node's overlay address only have to be able to reconnect, which was tested above. All
-        # other clients must keep their connections.
-        after = observe(self.daemon, before.other_clients, before.observation, mtu)
-        return find_regression(before.observation, after)
-
-    def _list_locked_out_clients(self, address: Address) -> list[Client]:
-        """Return the clients of the old overlay address that couldn't connect again at `address`. A server that is
-        bound to the old one, as sshd is with ListenAddress, doesn't follow."""
-        if address == self.before.node.overlay_addr:
-            return []
-        return [
-            client for client in self.before.overlay_clients if client.port not in list_listening_ports(address)["tcp"]
-        ]
-
-    def _list_lost_peers(self, status: NodeStatus) -> list[Name]:
-        """Return the peers that answered through their tunnels before the change, and don't now."""
-        peers = (peer for peer in status.peers if peer.name in self.before.witnesses and peer.state == "alive")
-        return sorted(set(self.before.witnesses) - list_answering(peers, self.daemon))
 
     def _retire_loser(self) -> None:
         """Retire the identity that the node no longer has. If the agent can't do that yet, the guard keeps trying."""
@@ -323,8 +270,7 @@ def retire_loser_when_possible(file: SettingsFile) -> None:
     The lock is released between attempts, so that other commands can run. After RETIRE_TIMEOUT_S, give up and raise the
     last UserError. The next start then tries again only if there is a key to revoke.
     """
-    deadline = time.monotonic() + RETIRE_TIMEOUT_S
-    while True:
+    for elapsed_s in poll(FOREVER, _RETRY_INTERVAL_S):
         with file.locked(on_wait=lambda: None):  # waits silently
             if file.is_on_trial:  # a new trial has begun, and its own guard process takes over
                 return
@@ -332,15 +278,9 @@ def retire_loser_when_possible(file: SettingsFile) -> None:
                 retire_loser(file)
                 return
             except UserError:
-                if time.monotonic() > deadline:
-                    _remove_record_unless_key_to_revoke(file)
-                    raise
-        time.sleep(2 * _RETRY_INTERVAL_S)
-
-
-def _remove_record_unless_key_to_revoke(file: SettingsFile) -> None:
-    """Remove the IdentityRecord if it only has a name for the mesh to forget, because another node may have that name
-    by the next start. A record with a key to revoke stays on disk, so that the next start tries again."""
-    record = IdentityRecord.load(file)
-    if record is not None and not record.old.public_key:
-        record.remove(file)
+                if elapsed_s <= RETIRE_TIMEOUT_S:
+                    continue
+                record = IdentityRecord.load(file)
+                if record is not None and not record.old.public_key:  # another node may have the name by the next start
+                    record.remove(file)
+                raise

@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from math import inf
 from typing import Final
 
 from wesher.admin.settings.file import SettingsFile
@@ -19,6 +18,7 @@ from wesher.common.host.programs import run_program
 from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import IGNORE_DEPENDENCIES, show_unit, systemctl
+from wesher.common.waiting import FOREVER, poll
 
 GATEWAY_UNIT: Final = "wesher-gateway.service"
 
@@ -50,16 +50,15 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
     old_invocations = {name: _show(name)["InvocationID"] for name in (*units, *others)}
     systemctl("restart", "--no-block", *units)
 
-    deadline = time.monotonic() + START_TIMEOUT_S
-    kill_at = time.monotonic() + STOP_TIMEOUT_S
-    while time.monotonic() < deadline:
-        time.sleep(_POLL_INTERVAL_S)
-
+    limit_s = START_TIMEOUT_S
+    may_kill = True
+    for elapsed_s in poll(FOREVER, _POLL_INTERVAL_S):
+        if elapsed_s > limit_s:
+            break
         # An old agent that refuses to stop would hold up the restart forever, so kill it after STOP_TIMEOUT_S.
-        is_stop_overdue = time.monotonic() > kill_at
-        if is_stop_overdue and kill_if_stopping(unit):
-            deadline = time.monotonic() + START_TIMEOUT_S  # the start only begins now
-            kill_at = inf  # never kill a second time
+        if may_kill and elapsed_s > STOP_TIMEOUT_S and kill_if_stopping(unit):
+            limit_s = elapsed_s + START_TIMEOUT_S  # the start only begins now
+            may_kill = False
 
         restarted = _show_restarted(old_invocations)
         for name, properties in restarted.items():

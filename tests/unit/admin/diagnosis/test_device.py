@@ -12,6 +12,7 @@ from tests.unit.cli import status_answers
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.diagnosis import device
 from wesher.admin.diagnosis.device import Sample
+from wesher.common import waiting
 from wesher.common.findings import Finding, Severity
 from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.wording.faults import Fault
@@ -41,7 +42,7 @@ def examine(
         sources = [HOME, *(source for time_s, source in packets.items() if time_s <= clock.now_s)]
         return {"phone": Sample(endpoint=sources[-1], last_handshake_s=handshake_s, received_bytes=32 * len(sources))}
 
-    monkeypatch.setattr(device, "time", SimpleNamespace(monotonic=lambda: clock.now_s, sleep=sleep))
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: clock.now_s, sleep=sleep))
     monkeypatch.setattr(device, "_read_samples", read_samples)
     monkeypatch.setattr(device, "_read_link_port", lambda: 51821)
     monkeypatch.setattr(device, "find_guest_port_fault", lambda _: None)

@@ -72,7 +72,7 @@ def test_after_a_power_cut_at_any_step_one_identity_is_whole_and_only_the_other_
     for module, name in ((identity, "ignore_signals"), (identity, "start_guard"), (service, "systemctl")):
         monkeypatch.setattr(module, name, Mock())
     monkeypatch.setattr(IdentityTrial, "_rejoin", lambda *_: "")
-    monkeypatch.setattr(IdentityTrial, "_await_recovery", lambda *_: fault)
+    monkeypatch.setattr(identity, "await_recovery", lambda *_, **__: fault)
     outcomes = set()
     for step in range(30):
         host = Host(tmp_path / str(step))

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
+from tests.unit.clock import use_virtual_time
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.proof import Proof
-from wesher.admin.settings import trial, verdict
+from wesher.admin.settings import baseline, trial, verdict
 from wesher.admin.settings.clients import Client, list_clients, select_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.verdict import Observation, find_regression
@@ -95,24 +95,11 @@ def file(tmp_path: Path) -> SettingsFile:
     return SettingsFile(str(tmp_path / "wesher"), str(tmp_path / "lock"))
 
 
-@dataclass
-class VirtualTime:
-    """A stand-in for the module `time`, in which only sleeping lets time pass."""
-
-    now: float = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
-
 @pytest.fixture
 def try_change(file: SettingsFile, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """Return a function that runs a trial in virtual time, and returns its error. It takes what the node is like at
     each second with the new settings, and for how long one of its two tunnels stays silent."""
-    clock = VirtualTime()
+    clock = use_virtual_time(monkeypatch)
 
     def run(
         new: Callable[[float], Observation], old: Observation = GOOD, failure: str = "", silent_s: float = 0
@@ -124,25 +111,25 @@ def try_change(file: SettingsFile, monkeypatch: pytest.MonkeyPatch) -> Callable[
 
         def observe(*_: object) -> Observation:
             if file.read() == "new":
-                return new(clock.now)
+                return new(clock.now_s)
             return old
 
         def prove_tunnels(*_: object) -> dict[Name, Proof]:
-            is_silent = file.read() == "new" and clock.now < silent_s
+            is_silent = file.read() == "new" and clock.now_s < silent_s
             return {Name("web"): Proof(1.0), Name("hotel"): Proof(None if is_silent else 1.0)}
 
-        monkeypatch.setattr(trial, "time", clock)
         monkeypatch.setattr(trial, "start_guard", lambda _: None)
         monkeypatch.setattr(trial, "ignore_signals", lambda: None)
         monkeypatch.setattr(trial, "restart", restart)
-        monkeypatch.setattr(trial, "observe", observe)
+        monkeypatch.setattr(baseline, "observe", observe)
         monkeypatch.setattr(Daemon, "get", lambda *_: read(NodeStatus, status(peer(name="web"), peer(name="hotel"))))
         monkeypatch.setattr(verdict, "prove_tunnels", prove_tunnels)
 
         error = ""
         try:
             daemon = Daemon("/run/wesher", "wgoverlay")
-            trial.Trial("wesher", file, daemon, [INSIDE, OUTSIDE], GOOD, verdict.find_witnesses(daemon)).run("new")
+            before = baseline.Baseline(daemon, [INSIDE, OUTSIDE], GOOD, verdict.find_witnesses(daemon))
+            trial.try_settings("wesher", file, "new", before)
         except CommandError as failed:
             error = str(failed)
         assert (file.read(), file.is_on_trial) == ("old" if error else "new", False)
@@ -174,9 +161,10 @@ def test_a_problem_that_shows_after_the_first_success_counts(try_change: Callabl
 
 def test_a_login_is_not_given_up_just_because_the_node_is_still_starting(monkeypatch: pytest.MonkeyPatch) -> None:
     states = iter((Observation(), replace(GOOD, stranded={INSIDE}), GOOD))
-    monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda _: None))
-    monkeypatch.setattr(trial, "observe", lambda *_: next(states))
-    assert trial.observe_baseline(Daemon("/run/wesher", "wgoverlay"), [INSIDE]) == GOOD
+    use_virtual_time(monkeypatch)
+    monkeypatch.setattr(baseline, "find_witnesses", lambda _: set())
+    monkeypatch.setattr(baseline, "observe", lambda *_: next(states))
+    assert baseline.take_baseline(Daemon("/run/wesher", "wgoverlay"), [INSIDE]).observation == GOOD
 
 
 def test_a_failed_start_goes_back(try_change: Callable[..., str]) -> None:

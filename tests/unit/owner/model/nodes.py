@@ -36,9 +36,10 @@ from wesher.admin.diagnosis import proof
 from wesher.admin.guests import link as guest_link
 from wesher.admin.rpc import facts, probes
 from wesher.admin.rpc import guests as guest_requests
-from wesher.admin.settings import clients, container, planning, service, trial
+from wesher.admin.settings import clients, container, planning, service
 from wesher.admin.settings.forwarding import update_forwarding
 from wesher.cli.internal import rpc
+from wesher.common import waiting
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config import options
 from wesher.common.config.changes import BY_VARIABLE, apply_changes
@@ -475,5 +476,5 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guest_link, "os", SimpleNamespace(**{**vars(os), "geteuid": lambda: 0}))
     monkeypatch.setattr("wesher.admin.settings.applying.find_overlaps", _ignore)
     monkeypatch.setattr("wesher.admin.settings.verdict.measure_round_trip", lambda *_: 1.0)
-    monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=_ignore))
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=_ignore))
     monkeypatch.setattr(os, "fsync", _host.sync)
