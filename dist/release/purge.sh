@@ -8,6 +8,7 @@ for program in /usr/local/sbin/wesher /usr/local/bin/wesher /usr/sbin/wesher /us
 done
 rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
   /etc/default/wesher.before-set /etc/default/wesher.identity /etc/default/wesher.retired-guests \
+  /etc/default/wesher.rejected-* \
   /etc/wireguard/wesher-guests.conf /etc/wireguard/wesher-guests.exit-filter \
   /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
 rmdir /etc/wesher /etc/systemd/system/wg-quick@wesher-guests.service.d 2>/dev/null || true

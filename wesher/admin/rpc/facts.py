@@ -42,20 +42,20 @@ _LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
 
 
 def read_own_settings(unit: str) -> Settings:
-    """Return the settings of the node that runs as this systemd unit, or of the container that we are in."""
+    """Return the settings of the node that runs as this systemd unit, or of the container that we are in. If their
+    file has a mistake, these are the last good ones, with which the node runs."""
     if is_in_container():
         return read_container_settings()
 
     service = find_service(unit)
     interface = Instance.of_unit(unit).name  # empty for wesher.service
-    if not interface:
-        return read_settings(service, SettingsFile.of_service(unit))
-
-    helper = find_helper(interface)
+    helper = find_helper(interface) if interface else None
     if helper and not helper.settings.get("service"):
         service = None  # it was started by hand, and so doesn't have the instance's directories
-    settings = read_settings(service, SettingsFile.of_service(unit))
-    return Settings({"WESHER_INTERFACE": interface, **settings.variables})
+
+    file = SettingsFile.of_service(unit)
+    settings = read_settings(service, file, file.read_fallback())
+    return {"WESHER_INTERFACE": interface} | settings if interface else settings
 
 
 def gather_facts(unit: str, request: GetFacts) -> Facts:
@@ -80,7 +80,8 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         missing_guest_programs = ""
         exit_filter = None
     else:
-        variables_from_file = list_marked(SettingsFile.of_service(unit).read())
+        file = SettingsFile.of_service(unit)
+        variables_from_file = list_marked(file.read_fallback() or file.read())
         guest_facts = gather_guest_facts(unit)
         missing_guest_programs = describe_missing_programs()
         exit_filter = read_exit_filter() or ExitFilter()  # `apply` replaces a damaged one

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.applying import Outcome, apply_plan
@@ -21,6 +23,7 @@ from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.common.config.changes import BY_VARIABLE, Change, add_resets, check_changes, check_value, list_differences
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.narrowing import only_closes
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Apply, Done, Enrol, GetPlan
 
@@ -35,8 +38,8 @@ def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
         return protocol.Plan(present=_list_present_values(differences), digest=None)
 
     with _lock_settings(unit) as file:
-        plan = plan_changes(unit, file, {}, _read_values(request.values))
-        warnings = _review(plan, request)
+        plan = _plan(unit, file, request)
+        warnings = (*_describe_rejection(file, plan), *_review(plan, request))
     return protocol.Plan(present=_list_present_values(plan.changes), warnings=warnings, digest=plan.digest)
 
 
@@ -47,13 +50,40 @@ def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
 def apply(unit: str, request: Apply) -> Done:
     """Apply the plan that the owner has seen. Raises CommandError if the settings have changed since then."""
     with _lock_settings(unit) as file:
-        plan = plan_changes(unit, file, {}, _read_values(request.values))
+        plan = _plan(unit, file, request)
         if plan.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
         _review(plan, request)
+
+        rejection = _describe_rejection(file, plan)
+        if plan.fallback is not None:
+            file.reject(plan.fallback)
         if is_closing(plan):
-            return _conclude(plan, apply_closing(unit, file, plan))
-        return _change(unit, file, plan, may_open=request.may_open, force=False)
+            done = _conclude(plan, apply_closing(unit, file, plan))
+        else:
+            done = _change(unit, file, plan, may_open=request.may_open, force=False)
+    return replace(done, warnings=(*rejection, *done.warnings))
+
+
+def _plan(unit: str, file: SettingsFile, request: GetPlan) -> SettingsPlan:
+    """Plan the request's change. A mistake in the file stops any change that doesn't correct it, except that closing
+    must always work. That starts from the last good settings, so that no half-finished edit comes into force."""
+    values = _read_values(request.values)
+    fallback = file.read_fallback()
+    if fallback is not None:
+        plan = plan_changes(unit, file, {}, values, fallback)
+        if plan.changed and only_closes(plan.settings, plan.new_settings):
+            return plan
+    return plan_changes(unit, file, {}, values)
+
+
+def _describe_rejection(file: SettingsFile, plan: SettingsPlan) -> tuple[str, ...]:
+    if plan.fallback is None:
+        return ()
+    text = f"{file.path} has a mistake, so this change starts from the last good settings, and replaces it"
+    if os.path.lexists(file.path):
+        text += f"; the version with the mistake goes to {file.locate_rejected()}"
+    return (text,)
 
 
 def enrol(unit: str, request: Enrol) -> Done:

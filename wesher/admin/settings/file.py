@@ -15,6 +15,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import count
 
 from wesher.common.host.files import name_temporary, prepare_file, read_text, sync_directory, umask, write_file
 from wesher.common.output.messages import warn
@@ -71,6 +72,30 @@ class SettingsFile:
 
     def read(self) -> str:
         return read_text(self.path)
+
+    def read_fallback(self) -> str | None:
+        """Return the last good text if that is in force because the file has a mistake, and otherwise None."""
+        if self.instance is None:
+            return None
+        warnings: list[str] = []
+        with suppress(BadSettingsFile):  # there is no last good one either
+            text = self.instance.read_text(warnings.append)
+            if warnings:
+                return text
+        return None
+
+    def locate_rejected(self) -> str:
+        """Return the name that `reject` would give the present file."""
+        paths = (f"{self.path}.rejected-{number}" for number in count(1))
+        return next(path for path in paths if not os.path.lexists(path))
+
+    def reject(self, fallback: str) -> None:
+        """Put the `fallback` in place of a file with a mistake, and keep that under another name."""
+        with prepare_file(self.path, fallback, mode=0o600) as replace:
+            with suppress(FileNotFoundError):
+                os.link(self.path, self.locate_rejected(), follow_symlinks=False)
+            replace()
+        self._sync()
 
     def write(self, text: str) -> None:
         """Replace the file for good. The last good copy follows, or a later mistake could bring old rules back. A node

@@ -80,6 +80,7 @@ class SettingsPlan(NamedTuple):
     options: StartOptions  # as they will be
     changes: Sequence[Change]
     text: str  # of the new settings file
+    fallback: str | None = None  # the last good text, if the plan starts from that instead of the file
 
     @property
     def is_running(self) -> bool:
@@ -110,19 +111,24 @@ class SettingsPlan(NamedTuple):
 
 
 def plan_changes(
-    unit: str, file: SettingsFile, changes: Mapping[str, str], from_mesh_file: Mapping[str, str] | None = None
+    unit: str,
+    file: SettingsFile,
+    changes: Mapping[str, str],
+    from_mesh_file: Mapping[str, str] | None = None,
+    fallback: str | None = None,
 ) -> SettingsPlan:
     """Check `changes` and work out the new settings, without writing them.
 
     `from_mesh_file` has all the settings that a mesh file gives this node, or is None if no mesh file is being applied.
-    A setting that came from an earlier mesh file, and is missing from this one, returns to its default.
+    A setting that came from an earlier mesh file, and is missing from this one, returns to its default. With a
+    `fallback` from `SettingsFile.read_fallback`, the plan starts from that, and ignores the file.
 
     Raises ValueError for invalid settings, BadSettingsFile for a mistake in `file` that they don't correct, and
     CommandError if the service wouldn't take them from there.
     """
-    old_text = read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE)
+    old_text = read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE) if fallback is None else fallback
     service = find_service(unit)
-    settings = read_settings(service, file)
+    settings = read_settings(service, file, fallback)
 
     # The settings file has a comment that marks which of its variables came from a mesh file.
     old_marked = list_marked(old_text)
@@ -153,6 +159,7 @@ def plan_changes(
         options=options,
         changes=_list_planned_changes(settings, all_changes, with_new_origin),
         text=new_text,
+        fallback=fallback,
     )
 
 
@@ -398,10 +405,13 @@ def find_service(unit: str) -> Service | None:
     return None
 
 
-def read_settings(service: Service | None, file: SettingsFile) -> Settings:
-    """Return the settings that systemd passes to the `service`, or if there is none, those in the `file`."""
+def read_settings(service: Service | None, file: SettingsFile, fallback: str | None = None) -> Settings:
+    """Return the settings that systemd passes to the `service`, or if there is none, those in the `file`. They may be
+    invalid, unless the file's `fallback` is passed, which then takes its place."""
     if service is None:
-        return Settings(read_variables(file.read()))
+        return Settings(read_variables(file.read() if fallback is None else fallback))
+    if fallback is not None:
+        return read_service(service.settings["Id"]).options
     return service.options
 
 
