@@ -91,7 +91,9 @@ ports of mountd. No client connects from those, so there is no connection to tak
 
 TCP and UDP have a rule each, because Linux 7 rejects what nft 1.0.6 generates for `meta l4proto . th sport`."""
 
-_CLAMP_MSS: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
+_IS_SYN: Final = "tcp flags & (syn | rst) == syn"
+
+_CLAMP_MSS: Final = "tcp option maxseg size set rt mtu"
 """Hosts on either side don't know the tunnel's MTU, and firewalls often drop the ICMP errors that would tell them."""
 
 _MAX_GUESTS_IN_RULE: Final = 16  # more of them get a named set
@@ -368,16 +370,19 @@ def _list_guest_screening_rules(family: str, forwarding: Forwarding) -> Iterator
 
 
 def _list_node_rules(family: str, overlay: Overlay) -> Iterator[str]:
-    """Yield the rules that drop what the nodes of a mesh send, unless it is for this host or one of its subnets."""
+    """Yield the rules that drop what the nodes of a mesh send, unless it is for this host or one of its subnets.
+
+    Each `fib` looks up a route for every packet that gets to it, so the condition that fails most often comes first.
+    """
     tunnel = _quote(overlay.interface)
-    for_other_host = f"iifname {tunnel} fib daddr type != {{ local, broadcast, multicast }}"
+    for_other_host = "fib daddr type != { local, broadcast, multicast }"
     if not overlay.subnets:
-        yield f"{for_other_host} drop"
+        yield f"iifname {tunnel} {for_other_host} drop"
         return
 
-    yield f"{for_other_host} {family} daddr != {_format_set(overlay.subnets)} drop"
+    yield f"iifname {tunnel} {family} daddr != {_format_set(overlay.subnets)} {for_other_host} drop"
     # Another node can have an address in one of the subnets, so nothing may go back into the tunnel.
-    yield f"iifname {tunnel} fib daddr type unicast fib daddr oifname {tunnel} drop"
+    yield f"iifname {tunnel} fib daddr oifname {tunnel} fib daddr type unicast drop"
 
 
 def _list_loop_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
@@ -680,8 +685,8 @@ def _list_crossing_rules(
 ) -> Iterator[str]:
     """Yield the chain `crossing`, which clamps the MSS, and drops packets that leave or arrive by a wrong interface."""
     tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
-    yield f"iifname {tunnels} {_CLAMP_MSS}"
-    yield f"oifname {tunnels} {_CLAMP_MSS}"
+    yield f"{_IS_SYN} iifname {tunnels} {_CLAMP_MSS}"
+    yield f"{_IS_SYN} oifname {tunnels} {_CLAMP_MSS}"
     yield "ct direction reply accept"
     yield "ct status dnat accept"
     for overlay in forwarding.overlays:

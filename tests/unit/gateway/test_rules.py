@@ -38,9 +38,9 @@ table ip wesher {
     iifname != "wgoverlay" ip saddr 10.0.0.0/8 fib saddr oifname "wgoverlay" drop
     iifname != "lab" ip saddr 10.89.0.0/16 fib saddr oifname "lab" drop
     ct direction reply accept
-    iifname "wgoverlay" fib daddr type != { local, broadcast, multicast } \
-ip daddr != { 192.168.7.0/24, 10.42.0.0/16 } drop
-    iifname "wgoverlay" fib daddr type unicast fib daddr oifname "wgoverlay" drop
+    iifname "wgoverlay" ip daddr != { 192.168.7.0/24, 10.42.0.0/16 } \
+fib daddr type != { local, broadcast, multicast } drop
+    iifname "wgoverlay" fib daddr oifname "wgoverlay" fib daddr type unicast drop
     iifname "lab" fib daddr type != { local, broadcast, multicast } drop
     iifname "wesher-guests" ip saddr . ip daddr != { 172.31.87.2 . 10.0.0.0/8, 172.31.87.2 . 192.168.7.0/24 } drop
     iifname "wesher-guests" fib daddr type != local fib daddr oifname != { "wgoverlay", "lab" } \
@@ -50,8 +50,8 @@ ip saddr . ip daddr != \
   }
   chain crossing {
     type filter hook forward priority filter
-    iifname { "lab", "wesher-guests", "wgoverlay" } tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
-    oifname { "lab", "wesher-guests", "wgoverlay" } tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
+    tcp flags & (syn | rst) == syn iifname { "lab", "wesher-guests", "wgoverlay" } tcp option maxseg size set rt mtu
+    tcp flags & (syn | rst) == syn oifname { "lab", "wesher-guests", "wgoverlay" } tcp option maxseg size set rt mtu
     ct direction reply accept
     ct status dnat accept
     iifname { "lab", "wesher-guests", "wgoverlay" } ip daddr 192.168.7.0/24 \

@@ -37,8 +37,8 @@ _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
 _NFPROTO_BRIDGE: Final = b"\7"  # its first byte
 
 # Attributes of messages
-_TABLE_FLAGS = 2
-_CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 1, 3, 4, 7
+_TABLE_NAME, _TABLE_FLAGS = 1, 2  # chains and sets name their table by the same attribute
+_CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 3, 4, 7
 _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
 _SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
@@ -156,25 +156,23 @@ def open_netfilter() -> closing[Netlink]:
 
 def read_set_names(table: str) -> set[str]:
     """Return the names of a table's sets, or none if it doesn't exist. Raises OSError if the kernel refuses."""
-
-    def read_name(body: bytes) -> str:
-        return attributes(body, _NFGENMSG_BYTES)[_SET_NAME].rstrip(b"\0").decode()
-
-    with suppress(FileNotFoundError), open_netfilter() as netfilter:
-        return set(netfilter.dump(_GETSET, encode_table(table), read_name))
-    return set()
+    return _read_names(table, _GETSET, _SET_NAME)
 
 
 def read_chain_names(table: str) -> set[str]:
-    """Return the names of a table's chains, or none if it doesn't exist. Raises OSError if the kernel refuses."""
+    """Like `read_set_names`, for its chains."""
+    return _read_names(table, _GETCHAIN, _CHAIN_NAME)
 
+
+def _read_names(table: str, request: int, name_attribute: int) -> set[str]:
     def read_name(body: bytes) -> str | None:
         fields = attributes(body, _NFGENMSG_BYTES)
-        is_wanted = fields[_CHAIN_TABLE].rstrip(b"\0") == table.encode()  # the kernel lists those of all tables
-        return fields[_CHAIN_NAME].rstrip(b"\0").decode() if is_wanted else None
+        is_wanted = fields[_TABLE_NAME].rstrip(b"\0") == table.encode()  # the kernel lists the chains of all tables
+        return fields[name_attribute].rstrip(b"\0").decode() if is_wanted else None
 
-    with open_netfilter() as netfilter:
-        return set(netfilter.dump(_GETCHAIN, encode_table(table), read_name))
+    with suppress(FileNotFoundError), open_netfilter() as netfilter:
+        return set(netfilter.dump(request, encode_table(table), read_name))
+    return set()
 
 
 def has_table(table: str) -> bool:
@@ -441,6 +439,11 @@ def match_destination(net: Network) -> bytes:
 def match_protocol(protocol: int) -> bytes:
     """meta l4proto PROTOCOL, which must come before a field of its header is loaded"""
     return _match_meta(_META_L4PROTO, bytes([protocol]))
+
+
+def match_other_protocol(protocol: int) -> bytes:
+    """meta l4proto != PROTOCOL"""
+    return _match_meta(_META_L4PROTO, bytes([protocol]), Comparison.NOT_EQUAL)
 
 
 def match_icmp(net: Network) -> bytes:

@@ -100,8 +100,8 @@ def list_chains(guard: Guard, own_addresses: Sequence[Network], *, has_bridge_ta
     for net in _list_destinations(guard.pinned, own_addresses):
         destinations.append(nft.match_destination(net) + nft.go_to(_TO_MESH))
 
-    from_tunnel = [nft.match_local_route(RouteKey.DESTINATION) + nft.accept()]
-    from_tunnel += [nft.match_destination(subnet) + nft.accept() for subnet in guard.routes]
+    from_tunnel = [nft.match_destination(subnet) + nft.accept() for subnet in guard.routes]
+    from_tunnel.append(nft.match_local_route(RouteKey.DESTINATION) + nft.accept())  # slower, so it comes second
     from_tunnel.append(nft.count_and_drop())
 
     chains = [
@@ -114,7 +114,7 @@ def list_chains(guard: Guard, own_addresses: Sequence[Network], *, has_bridge_ta
     ]
     if has_bridge_table:
         # A passing packet keeps its marks, because it may be on its way to another of this host's bridges.
-        has_arrived = nft.match_input_kind("bridge") + nft.match_without_mark(_PASSING_MARK)
+        has_arrived = _match_bridge_mark(_FROM_OUTSIDE_MARK) + nft.match_without_mark(_PASSING_MARK)
         unmark = has_arrived + nft.change_mark(_FROM_OUTSIDE_MARK, is_set=False)
         chains.append(Chain("guard_marks", [unmark], Hook.PREROUTING, _DESTINATION_PRIORITY + 1))
     return nft.add_twins(chains)
@@ -208,4 +208,4 @@ def _list_outside_rules(guard: Guard, own_addresses: Sequence[Network], *, has_b
 
 def _match_bridge_mark(bit: int) -> bytes:
     """Match one of our marks. On other interfaces, the same bit may be another program's, such as Cilium's."""
-    return nft.match_input_kind("bridge") + nft.match_mark(bit)
+    return nft.match_mark(bit) + nft.match_input_kind("bridge")
