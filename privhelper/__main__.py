@@ -123,7 +123,13 @@ def _build_mesh(config: Configuration) -> Mesh:
         greeting=config.greeting,
         clock=time.monotonic,
         host=Host(
-            routing, socket.socket(fileno=fds["changes"]), pinned, config.link, config.resolvers, fds.get("resolv.conf")
+            routing,
+            socket.socket(fileno=fds["changes"]),
+            pinned,
+            config.link,
+            config.resolvers,
+            fds.get("resolv.conf"),
+            config.dhcp_links,
         ),
         routes=Routes(
             routing, pinned, config.link, config.link_address, keeps_link=config.keeps_link, agent_uid=agent_uid

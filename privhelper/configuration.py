@@ -54,6 +54,7 @@ class Configuration:
     log: Log
     sandbox: Sandbox
     remark: str | None  # a warning about layers that the sandbox lacks
+    dhcp_links: tuple[str, ...] = ()  # the names of the links whose leases may look like permanent addresses
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
@@ -66,6 +67,7 @@ class Configuration:
 
         for name in ("resolvers", "blocked"):
             values[name] = tuple(map(ip_address, values[name]))
+        values["dhcp_links"] = tuple(values["dhcp_links"])
         values["link_address"] = _parse_optional_address(values["link_address"])
 
         # These two come as lists of pairs.

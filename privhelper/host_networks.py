@@ -98,15 +98,26 @@ class HostNetworks:
     routes: tuple[HostRoute, ...] = ()
 
 
-def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> HostNetworks:
-    """Return this host's networks that may concern `overlay`, and all routes of `own_link`. Raises OSError."""
+def read_networks(
+    routing: Netlink, overlay: Network, own_link: int = 0, dhcp_links: Collection[str] = ()
+) -> HostNetworks:
+    """Return this host's networks that may concern `overlay`, and all routes of `own_link`. `dhcp_links` names the
+    links that are known to have a DHCP client. Raises OSError."""
+    links = rt.read_links(routing)
     addresses = rt.read_addresses(routing)
     relevant = rt.read_routes(routing, lambda body: relevant_route(body, overlay, own_link))
 
     # An infinite lease looks like a permanent address, but the DHCP client names it as the source of its routes.
     leases = {route.source for route in relevant if route.protocol == rt.PROTOCOL_DHCP}
+
+    # Some clients leave no sign at all. Where one runs and no address looks leased, any of them may be.
+    ipv4_addresses = [address for address in addresses if address.local.version == 4]
+    with_lease = {address.index for address in ipv4_addresses if not address.is_permanent or address.local in leases}
+    with_hidden_lease = {link.index for link in links if link.name in dhcp_links} - with_lease
+    leases.update(address.local for address in ipv4_addresses if address.index in with_hidden_lease)
+
     addresses = [replace(address, is_permanent=False) if address.local in leases else address for address in addresses]
-    return HostNetworks(tuple(rt.read_links(routing)), tuple(addresses), tuple(relevant))
+    return HostNetworks(tuple(links), tuple(addresses), tuple(relevant))
 
 
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
@@ -461,6 +472,7 @@ class Host:
     link: int
     resolvers: Collection[Address] = ()  # at our start
     resolv_conf: int | None = None  # its file descriptor, only with accepted subnets
+    dhcp_links: Collection[str] = ()
     _change_count: int = 0
     _read_at: int | None = None  # the count when `_surroundings` was read
     _surroundings: Surroundings = field(default_factory=Surroundings)
@@ -526,4 +538,4 @@ class Host:
         return relevant_route(message.body, self.pinned.overlay_net, self.link) is not None
 
     def _read(self) -> HostNetworks:
-        return read_networks(self.routing, self.pinned.overlay_net, self.link)
+        return read_networks(self.routing, self.pinned.overlay_net, self.link, self.dhcp_links)

@@ -1230,6 +1230,19 @@ def test_an_infinite_lease_is_not_a_network_that_the_administrator_has_configure
     assert is_local_address(link.host.surroundings(), ip_address("10.1.3.3"), is_blocked=True)
 
 
+def test_a_lease_without_any_sign_is_recognised_by_its_link(
+    netlink: Netlink, index: int, machine: NamespaceMachine
+) -> None:
+    """udhcpc adds its lease as the administrator would. Next to a lease with a lifetime, the rest is configured."""
+    link = make_link(netlink, index, NET)
+    link.host.dhcp_links = ["lan"]
+    machine.ip(*LAN, "address add 10.1.2.77/24 dev lan", "address add 10.1.3.77/24 dev far")
+    assert not is_local_address(link.host.surroundings(), ip_address("10.1.2.3"), is_blocked=True)
+    assert is_local_address(link.host.surroundings(), ip_address("10.1.3.3"), is_blocked=True)
+    machine.ip("address add 192.168.1.77/24 dev lan valid_lft 600 preferred_lft 600")
+    assert is_local_address(link.host.surroundings(), ip_address("10.1.2.3"), is_blocked=True)
+
+
 def test_no_member_gets_an_address_in_an_accepted_network(
     accepting: Link, overlay: tuple[Network, list[Address]]
 ) -> None:

@@ -182,6 +182,24 @@ def test_a_dhcp_server_cannot_replace_a_working_tunnel(exposed: Pair, what: str)
     until(lambda: not status(exposed.sender)["problems"], 10, "status is silent again")
 
 
+def test_a_lease_that_looks_like_a_permanent_address_cannot_replace_a_tunnel(make_pair: Callable[..., Pair]) -> None:
+    """BusyBox's udhcpc gives an address no lifetime, and its routes no protocol of their own."""
+
+    def start_with_ifupdown(node: Node, *arguments: str) -> None:
+        node.run("mkdir", "-p", "/etc/network")
+        node.write("/etc/network/interfaces", b"auto eth0\niface eth0 inet dhcp\n", 0o644)
+        start(node, *arguments)
+
+    pair = make_pair(begin=start_with_ifupdown)
+    network = ip_network(f"{pair.target}/24", strict=False)
+    leased = next(address for address in network.hosts() if str(address) != pair.target)
+    pair.sender.run("ip", "address", "add", f"{leased}/24", "dev", "eth0")
+
+    until(lambda: any(str(network) in problem for problem in status(pair.sender)["problems"]), 10, "status names it")
+    assert pair.sender.ping(pair.receiver.name)
+    pair.assert_nothing_in_clear()
+
+
 @pytest.mark.guards("T-50")
 def test_a_gateway_with_the_overlay_address_of_a_member_gets_no_packet_for_it(exposed: Pair) -> None:
     """Such a gateway can come from the member or from an attacker. Neither of them gets the packets."""

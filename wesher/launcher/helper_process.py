@@ -45,6 +45,7 @@ from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reope
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
 from wesher.launcher.wireguard.blocking import block_subnets, open_names_record, restore_blocks_and_open_record
+from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
 from wesher.launcher.wireguard.held_names import disable_lines_outside
 from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link import (
@@ -298,6 +299,7 @@ def _build_configuration(
         log=log,
         sandbox=prepared.to_sandbox(first_sandbox_fd),
         remark=prepared.remark,
+        dhcp_links=read_dhcp_links(),
     )
 
 

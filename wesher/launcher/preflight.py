@@ -19,6 +19,7 @@ from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import overlay_check, wireguard_go
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
+from wesher.launcher.wireguard.dhcp_links import read_dhcp_links
 from wesher.launcher.wireguard.link import is_stale_go_link
 
 EXIT_TIMEOUT_S: Final = 5.0  # for the wireguard-go of an earlier run to exit
@@ -37,7 +38,7 @@ class Preflight:
     def check_overlay(self) -> str | None:
         """Return a warning about this host's networks in the overlay net, or None. Raises LaunchError if fatal."""
         with _convert_to_launch_error():
-            host = read_networks(self.routing, self._pinned.overlay_net)
+            host = read_networks(self.routing, self._pinned.overlay_net, dhcp_links=read_dhcp_links())
             around = surroundings(host, self._pinned.overlay_net)
             ipv6_remedy = links.find_ipv6_remedy(self.routing, self._pinned.interface)
             return overlay_check.check_overlay(self._pinned, around, ipv6_remedy=ipv6_remedy)
