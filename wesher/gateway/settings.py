@@ -2,8 +2,8 @@
 
 The agent may be compromised, so root's command doesn't ask it, but reads the files that root wrote: /etc/default/wesher
 for wesher.service, and /etc/default/wesher-NAME for wesher@NAME.service. The access rules for the guests are
-those of the running helper, which may have got them from a drop-in or the command line. The rules in the files only
-count until the helper has started.
+those of the running helper, which may have got them from a drop-in or the command line. Until the helper has started,
+they are those that systemd would start it with.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from wesher.common.output.messages import UserError, warn
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.service.instance import BadSettingsFile, Instance
 from wesher.common.service.running_helper import find_helper
-from wesher.common.service.systemd import has_systemd, show_unit
+from wesher.common.service.systemd import NoUnit, has_systemd, read_service, show_unit
 from wesher.gateway.exit_filter import read_exit_filter
 from wesher.gateway.guests import read_claim, read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
@@ -152,7 +152,7 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
     rules: tuple[AccessRule, ...] = (NOBODY,)  # unless the file can be read
     try:
         settings = instance.read_settings(None if mistakes is None else warn)
-        rules = _parse_rules(settings.get_text("allow"))
+        rules = _parse_rules(_read_allow_option(instance, settings))
         interface = settings.parse("interface")
         net = settings.parse("overlay-net")
         routes = settings.parse("routes") or ()
@@ -174,6 +174,14 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
         if overlay.interface == interface:
             return overlay
     return Overlay(interface, defaults.parse("overlay-net"), subnets=(), access_rules=rules)
+
+
+def _read_allow_option(instance: Instance, in_file: Settings) -> str:
+    """Return the --allow with which the instance's helper would start. A drop-in may override the file."""
+    if has_systemd():
+        with suppress(NoUnit, UserError):
+            return read_service(instance.get_unit()).options.get_text("allow")
+    return in_file.get_text("allow")
 
 
 def _is_in_use(instance: Instance) -> bool:

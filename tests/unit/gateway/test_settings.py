@@ -86,3 +86,22 @@ def test_an_unusable_file_admits_no_guest_and_spares_the_other_mesh(
     assert first.access_rules
     assert not select_rules(Guest("phone", "", ip_address("172.31.87.2"), ()), first.access_rules)
     assert lab.subnets == [ip_network("192.168.7.0/24")]
+
+
+def test_until_the_helper_runs_the_rules_of_a_drop_in_count_too(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """At boot, the guests' link may come up long before the helper."""
+    monkeypatch.setattr(instance, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(settings, "has_systemd", lambda: True)
+    unit = {
+        "Id": "wesher.service",
+        "Environment": ["WESHER_ALLOW=phone:22"],
+        "EnvironmentFiles": [],
+        "ExecStart": [("/usr/bin/wesher", ["wesher"])],
+        "User": "",
+        "LoadCredential": [],
+    }
+    monkeypatch.setattr(systemd, "read_properties", {"wesher": unit}.get)
+    (overlay,) = settings.read_overlays()
+    assert [(rule.pattern, rule.ports) for rule in overlay.access_rules] == [("phone", ((22, 22),))]
