@@ -79,15 +79,15 @@ IPV6 = Numbers("fd70::/64", "fd20:0:0:173::/64", 48, "fd29::/64", "::/0")
 BOTH_VERSIONS = pytest.mark.parametrize("numbers", [IPV4, IPV6], ids=["ipv4", "ipv6"])
 
 
-def call(node: Node, address: str, port: int = 445, kind: int = TCP, source_port: int = 0) -> str:
+def call(node: Node, address: str, port: int = 445, kind: int = TCP, source_port: int = 0, source: str = "") -> str:
     """Return what SERVER answers, or "" if it doesn't."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with inside(node.inside), socket.socket(family, kind) as client:
         client.settimeout(1.5)
         try:
-            if source_port:
+            if source_port or source:
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                client.bind(("", source_port))
+                client.bind((source, source_port))
             client.connect((address, port))
             if kind == UDP:
                 client.send(b"hello")
@@ -255,6 +255,18 @@ def test_a_lease_that_names_the_nas_as_router_and_resolver_gets_only_those_jobs(
 
     laptop.write("/etc/resolv.conf", f"nameserver {internet}\n".encode())
     home.await_answer(home.through_gateway, 53, UDP)
+
+
+@BOTH_VERSIONS
+def test_a_hotel_gets_no_connection_that_is_bound_like_a_servers_answer(
+    make_lab: Callable[[int], Lab], numbers: Numbers
+) -> None:
+    home = Home(make_lab(4), numbers, is_whole_lan=True, is_in_hotel=True)
+    home.lease(numbers.length)
+    home.await_helper()
+    for source, source_port in (numbers.laptop, 0), (numbers.laptop, 2000), ("", 2001):
+        assert "stranger" not in call(home.laptop, numbers.nas, 40000, TCP, source_port, source), (source, source_port)
+    assert home.count_strangers_calls() == 0
 
 
 @BOTH_VERSIONS

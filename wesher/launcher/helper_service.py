@@ -113,7 +113,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             listener = _listen(arguments.listen, agent.uid)
         if hosts_fd is None and not opens_hosts_file_early:
             hosts_fd = _open_hosts_file(pinned)
-        guard = Guard(pinned, arguments.routes, arguments.forward_from, arguments.guests)
+        agent_uid = None if agent.uid == user.uid else agent.uid
+        guard = Guard(pinned, arguments.routes, arguments.forward_from, arguments.guests, agent_uid)
         if has_service_manager:  # wesher-egress.service confines the agent
             manager = ServiceManager(os.environ)
             firewall = load_firewall(guard, None, user, arguments.sandbox, manager=manager, stored=netfilter)

@@ -135,7 +135,9 @@ def launch(plan: LaunchPlan) -> NoReturn:
 
     block_signals()  # from here on, a signal must not kill us and leave the link behind
     try:
-        guard = Guard(plan.pinned, [route.network for route in config.routes], plan.forward_from, plan.guests)
+        agent_uid = None if plan.agent_user == plan.helper_user else plan.agent_user.uid
+        routes = [route.network for route in config.routes]
+        guard = Guard(plan.pinned, routes, plan.forward_from, plan.guests, agent_uid)
         firewall = load_firewall(guard, _choose_egress(plan), plan.helper_user, config.sandbox)
 
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

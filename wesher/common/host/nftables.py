@@ -37,7 +37,7 @@ _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
 _NFPROTO_BRIDGE: Final = b"\7"  # its first byte
 
 # Attributes of messages
-_TABLE_NAME, _TABLE_FLAGS = 1, 2  # chains and sets name their table by the same attribute
+_TABLE_NAME, _TABLE_FLAGS = 1, 2  # chains, rules and sets name their table by the same attribute
 _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 3, 4, 7
 _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
@@ -67,13 +67,15 @@ _SET_INTERVAL, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x10, 0x20
 _SET_ELEM_INTERVAL_END = 1
 _DYNSET_OP_UPDATE = 1
 _META_PROTOCOL, _META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 1, 3, 6, 7, 10
-_META_NFPROTO, _META_L4PROTO, _META_PKTTYPE, _META_IIFGROUP, _META_IIFKIND = 15, 16, 19, 21, 26
+_META_NFPROTO, _META_L4PROTO, _META_PKTTYPE, _META_IIFGROUP = 15, 16, 19, 21
+_META_IIFKIND, _META_OIFKIND = 26, 27
 _CT_KEY_STATE, _CT_KEY_DIRECTION, _CT_KEY_STATUS, _CT_KEY_LABELS = 0, 1, 2, 13
 _CT_KEY_SRC_IP, _CT_KEY_SRC_IP6 = 19, 21
 _FIB_RESULT_OIF, _FIB_RESULT_OIFNAME, _FIB_RESULT_ADDRTYPE = 1, 2, 3
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 
 _RTN_UNICAST, _RTN_LOCAL = 1, 2  # <linux/rtnetlink.h>
+_TCP_SYN, _TCP_ACK = 2, 16
 _IFNAMSIZ: Final = 16
 _ETHERTYPES: Final = {4: 0x0800, 6: 0x86DD}
 
@@ -395,6 +397,11 @@ def match_output(interface: str, comparison: Comparison = Comparison.EQUAL) -> b
     return _match_meta(_META_OIFNAME, _encode_name(interface), comparison)
 
 
+def match_output_kind(kind: str) -> bytes:
+    """meta oifkind KIND"""
+    return _match_meta(_META_OIFKIND, _encode_name(kind))
+
+
 def match_user(uid: int) -> bytes:
     """meta skuid UID"""
     return _match_meta(_META_SKUID, struct.pack("=I", uid))
@@ -468,6 +475,12 @@ def match_ports(protocol: int, first: int, last: int) -> bytes:
     at_least_first = match_field(DESTINATION_PORT, first, Comparison.AT_LEAST)
     at_most_last = compare(last.to_bytes(2), Comparison.AT_MOST)  # the port is still in the register
     return match_protocol(protocol) + at_least_first + at_most_last
+
+
+def match_connection_request() -> bytes:
+    """tcp flags & (syn | ack) == syn"""
+    flags = _load(_TRANSPORT_HEADER, TCP_FLAGS) + _mask(bytes([_TCP_SYN | _TCP_ACK]))
+    return match_protocol(socket.IPPROTO_TCP) + flags + compare(bytes([_TCP_SYN]))
 
 
 def match_other_tcp_flags(mask: int, flags: int) -> bytes:

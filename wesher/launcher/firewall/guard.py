@@ -22,6 +22,10 @@ Routes decide which addresses are the mesh's, because the overlay net and the su
 
 A bridge may lead to containers, to the LAN, or to both, and its name doesn't tell. So a table of the bridge family
 marks each packet according to the port on which it came in.
+
+The guard also drops a new TCP connection to an accepted subnet that is about to leave outside the tunnels. The routing
+rules (privhelper/subnet_rules.py) let answers onto a local network with the same addresses, and can't tell them from
+the packets of a program that binds to its address there, or to a low port.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ from privhelper.options import Pinned
 from privhelper.rtnetlink import read_addresses, read_links
 from privhelper.rules import own_address
 from wesher.common.config.guests import GuestAddress, select_guest_nets
+from wesher.common.config.options import DNS_PORT
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State
 from wesher.launcher.wireguard.trusted_links import (
@@ -52,6 +57,10 @@ from wesher.launcher.wireguard.trusted_links import (
 _BRIDGE_PRIORITY: Final = -300  # before br_netfilter shows a bridged packet to the other chains
 _SOURCE_PRIORITY: Final = -450  # before a packet can leave a fragment behind, or change a tracked connection
 _DESTINATION_PRIORITY: Final = -162  # after connection tracking, and before other firewalls set marks or translate
+_LEAK_PRIORITY: Final = 0  # any will do, because no NAT at this hook changes the destination
+
+_INNER_KINDS: Final = ("bridge", "wireguard", "tun")
+"""The links that may rightly have a part of an accepted subnet: those of containers, guests and other meshes."""
 
 _FROM_OUTSIDE_MARK: Final = 1 << 26
 """The packet came in on a bridge port that leads to other hosts."""
@@ -65,16 +74,19 @@ _FROM_TUNNEL: Final = "from_tunnel "
 _TO_MESH: Final = "to_mesh "
 _FROM_OUTSIDE: Final = "from_outside "
 _CHECK_PORT: Final = "check_port "
+_CHECK_LEAK: Final = "check_leak "
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """The settings that the guard enforces. `routes` are the subnets that this node advertises."""
+    """The settings that the guard enforces. `routes` are the subnets that this node advertises, and `agent_uid` is
+    None unless the agent has a user of its own."""
 
     pinned: Pinned
     routes: Sequence[Network] = ()
     forward_from: Sequence[Network] = ()
     guests: Sequence[GuestAddress] = ()
+    agent_uid: int | None = None
 
     @property
     def guarded_sources(self) -> list[Network]:
@@ -117,6 +129,10 @@ def list_chains(guard: Guard, own_addresses: Sequence[Network], *, has_bridge_ta
         has_arrived = _match_bridge_mark(_FROM_OUTSIDE_MARK) + nft.match_without_mark(_PASSING_MARK)
         unmark = has_arrived + nft.change_mark(_FROM_OUTSIDE_MARK, is_set=False)
         chains.append(Chain("guard_marks", [unmark], Hook.PREROUTING, _DESTINATION_PRIORITY + 1))
+    if has_bridge_table and guard.pinned.accept_routes:  # a kernel that refuses that table may not know a link's kind
+        go_to_check = nft.match_connection_request() + nft.go_to(_CHECK_LEAK)
+        chains.append(Chain(_CHECK_LEAK, list(_list_leak_rules(guard))))
+        chains.append(Chain("guard_subnets", [go_to_check], Hook.POSTROUTING, _LEAK_PRIORITY))
     return nft.add_twins(chains)
 
 
@@ -204,6 +220,22 @@ def _list_outside_rules(guard: Guard, own_addresses: Sequence[Network], *, has_b
     if has_bridge_table:
         yield _match_bridge_mark(_PASSING_MARK) + nft.accept()
     yield nft.match_route_through(RouteKey.DESTINATION, guard.pinned.interface) + nft.count_and_drop()
+
+
+def _list_leak_rules(guard: Guard) -> Iterator[bytes]:
+    """Yield the rules that drop a TCP connection request for an accepted subnet, unless it may leave on this link."""
+    for interface in (guard.pinned.interface, "lo"):
+        yield nft.match_output(interface) + nft.accept()
+    for kind in _INNER_KINDS:
+        yield nft.match_output_kind(kind) + nft.accept()
+    yield nft.match_field(nft.DESTINATION_PORT, DNS_PORT) + nft.accept()
+    if guard.agent_uid is not None:
+        yield nft.match_user(guard.agent_uid) + nft.accept()
+
+    for part in guard.pinned.inside_parts:
+        yield nft.match_destination(part) + nft.accept()
+    for subnet in guard.pinned.accepted_subnets:
+        yield nft.match_destination(subnet) + nft.count_and_drop()
 
 
 def _match_bridge_mark(bit: int) -> bytes:
