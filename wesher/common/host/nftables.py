@@ -16,7 +16,7 @@ import os
 import re
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from enum import IntEnum, IntFlag
 from ipaddress import IPv4Network
@@ -31,7 +31,7 @@ from wesher.common.host.programs import find_program, run_program
 
 # Messages
 _NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08
-_GETCHAIN, _DELCHAIN = 0xA04, 0xA05
+_GETCHAIN, _DELCHAIN, _GETRULE = 0xA04, 0xA05, 0xA07
 _NEWSET, _GETSET, _DELSET, _NEWSETELEM = 0xA09, 0xA0A, 0xA0B, 0xA0C
 _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
 _NFPROTO_BRIDGE: Final = b"\7"  # its first byte
@@ -166,15 +166,46 @@ def read_chain_names(table: str) -> set[str]:
     return _read_names(table, _GETCHAIN, _CHAIN_NAME)
 
 
-def _read_names(table: str, request: int, name_attribute: int) -> set[str]:
-    def read_name(body: bytes) -> str | None:
-        fields = attributes(body, _NFGENMSG_BYTES)
-        is_wanted = fields[_TABLE_NAME].rstrip(b"\0") == table.encode()  # the kernel lists the chains of all tables
-        return fields[name_attribute].rstrip(b"\0").decode() if is_wanted else None
+def _read_names(table: str, kind: int, name_attribute: int) -> set[str]:
+    with open_netfilter() as netfilter:
+        return {_decode_text(fields[name_attribute]) for fields in _dump(netfilter, kind, encode_table(table), table)}
 
-    with suppress(FileNotFoundError), open_netfilter() as netfilter:
-        return set(netfilter.dump(request, encode_table(table), read_name))
-    return set()
+
+def read_chains(table: str, *, is_bridge: bool = False) -> list[Chain]:
+    """Return a table's chains with their rules, from which `replace_table` can make a copy of it unless it has sets.
+    Return none if it doesn't exist. Raises OSError if the kernel refuses."""
+    request = encode_table(table)
+    if is_bridge:
+        request = _NFPROTO_BRIDGE + request[1:]
+    with open_netfilter() as netfilter:
+        listed_chains = _dump(netfilter, _GETCHAIN, request, table)
+        listed_rules = _dump(netfilter, _GETRULE, request, table)
+
+    chains = []
+    for fields in listed_chains:
+        rules = [rule[_RULE_EXPRESSIONS] for rule in listed_rules if rule[_RULE_CHAIN] == fields[_CHAIN_NAME]]
+        chain = Chain(_decode_text(fields[_CHAIN_NAME]), rules)
+        if _CHAIN_HOOK in fields:
+            hook = attributes(fields[_CHAIN_HOOK])
+            chain = chain._replace(
+                hook=Hook(int.from_bytes(hook[_HOOK_HOOKNUM])),
+                priority=int.from_bytes(hook[_HOOK_PRIORITY], signed=True),
+                type=_decode_text(fields[_CHAIN_TYPE]),
+            )
+        chains.append(chain)
+    return chains
+
+
+def _dump(netfilter: Netlink, kind: int, request: bytes, table: str) -> list[Mapping[int, bytes]]:
+    """Return the attributes of each of the table's chains, rules or sets. The kernel may list other tables' too."""
+    with suppress(FileNotFoundError):
+        listed = netfilter.dump(kind, request, lambda body: attributes(body, _NFGENMSG_BYTES))
+        return [fields for fields in listed if _decode_text(fields[_TABLE_NAME]) == table]
+    return []
+
+
+def _decode_text(value: bytes) -> str:
+    return os.fsdecode(value.rstrip(b"\0"))
 
 
 def has_table(table: str) -> bool:

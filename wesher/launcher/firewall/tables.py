@@ -8,8 +8,8 @@ The firewall is the guard (guard.py) and, unless wesher-egress.service loads tha
     lasting     a crash or a stop         with a flush, or with `wesher leave`
 
 systemd keeps the owning socket, also across restarts. Without systemd, or if it won't take the socket, the keeper does
-(keeper.py), which also restores the lasting copy after a flush. The helper never gets the socket, unless it needs one
-for access rules anyway.
+(keeper.py), which also restores the lasting copy after a flush. A service that has no keeper restores it when its
+helper exits (`restore_lasting_copy`). The helper never gets the socket, unless it needs one for access rules anyway.
 
 The flag `persist` would make one copy do. But a ruleset that is saved with such a table can fail to load, and leave the
 host without its own firewall.
@@ -109,6 +109,22 @@ def load_firewall(
             restoration.append(nft.add_chain(lasting_table, RESTORED_CHAIN))
         lifeline = _start_keeper(lasting_table, restoration, owner, helper, sandbox_mode)
     return Firewall(stored, lifeline, owned_table or lasting_table, egress)
+
+
+def restore_lasting_copy(interface: str, owned_table: str) -> bool:
+    """If a flush has removed the lasting copy, make another from the owned one, which mustn't confine the agent. Return
+    whether that was necessary and possible. Raises OSError."""
+    table = name_lasting_table(interface)
+    if not nft.has_table(owned_table) or nft.has_table(table):
+        return False
+
+    changes = list(nft.replace_table(table, TableFlag(0), nft.read_chains(owned_table)))
+    bridge_chains = nft.read_chains(owned_table, is_bridge=True)
+    if bridge_chains:
+        changes += nft.move_to_bridge_family(nft.replace_table(table, TableFlag(0), bridge_chains))
+    with nft.open_netfilter() as netfilter:
+        commit(netfilter, changes)
+    return True
 
 
 def _load_lasting_copy(netfilter: Netlink, guard: Guard, egress: Egress | None) -> bool:
