@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -10,15 +11,21 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.netlink import Netlink
+from privhelper.access import commit
+from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import Bench, bench
 from tests.lab import Node, until
 from tests.lab.namespaces import inside
+from wesher.common.config.options import parse_access_rules
 from wesher.common.host import nftables
+from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.nftables import TableFlag
+from wesher.common.host.users import Credentials
+from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import name_owned_table
 from wesher.launcher.firewall.removal import remove_firewall
-from wesher.launcher.firewall.tables import restore_lasting_copy
+from wesher.launcher.firewall.tables import load_firewall, restore_lasting_copy
 
 __all__ = ["bench"]
 
@@ -216,6 +223,25 @@ def test_a_saved_ruleset_keeps_loading_and_enforces_nothing(bench: Bench) -> Non
     bench.owner.close()
     bench.nft("nft -f /run/saved")
     assert enters(bench) == [True, True]
+
+
+def test_a_saved_copy_of_the_access_rules_is_deleted_as_soon_as_nft_lets_go_of_it(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """nft 1.1 saves the flag `persist`. A ruleset that was saved again with that copy in it would fail to load."""
+    monkeypatch.setattr(nftables, "_read_program_version", lambda: (1, 1, 3))
+    guard = Guard(replace(bench.pinned, allow=parse_access_rules("web*:5432")))
+    with inside(bench.host.inside):
+        owner = bench.stack.enter_context(connect(NETLINK_NETFILTER))
+        firewall = load_firewall(guard, None, Credentials(61002, 61002), "off", stored=owner)
+        assert firewall.lifeline is not None
+        bench.stack.callback(os.close, firewall.lifeline)
+
+        for _ in range(2):  # the second time, the keeper is sure to be waiting
+            with nftables.open_netfilter() as loader:
+                commit(loader, [nftables.add_table("wesher-wg9", TableFlag.OWNER | TableFlag.PERSIST)])
+                assert "wesher-wg9" in bench.nft("sleep 0.3; nft list tables")
+            until(lambda: not nftables.has_table("wesher-wg9"), 10, "the copy is gone")
 
 
 def test_a_kernel_without_the_bridge_family_trusts_bridges_by_name(

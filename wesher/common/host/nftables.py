@@ -240,9 +240,24 @@ def has_table_flags(flags: TableFlag) -> bool:
 def can_own_tables() -> bool:
     """Return whether a socket can own a table, which takes Linux 5.12, without harm to a saved ruleset. Before 0.9.9,
     nft lists such a table with a syntax error. Raises OSError."""
-    if find_program("nft") is not None and re.search(r" v0\.([0-8]\.|9\.[0-8]\b)", run_program("nft", "-v").stdout):
+    version = _read_program_version()
+    if version is not None and version < (0, 9, 9):
         return False
     return has_table_flags(TableFlag.OWNER)
+
+
+def saves_persistent_tables() -> bool:
+    """Return whether this host's nft keeps the flag `persist` in a saved ruleset. Raises OSError."""
+    version = _read_program_version()
+    return version is not None and version >= (1, 1, 0)
+
+
+def _read_program_version() -> tuple[int, ...] | None:
+    """Return the version of nft(8), or None if it isn't installed or doesn't tell."""
+    if find_program("nft") is None:
+        return None
+    match = re.search(r" v(\d+)\.(\d+)\.(\d+)", run_program("nft", "-v").stdout)
+    return None if match is None else tuple(map(int, match.groups()))
 
 
 def _is_loaded() -> bool:

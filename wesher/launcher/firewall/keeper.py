@@ -1,8 +1,11 @@
 """The *keeper*, a process that protects the node's firewall (tables.py) where systemd can't.
 
 It holds the socket that owns one copy of the rules, and loads the other copy again whenever that has been removed. It
-has CAP_NET_ADMIN and the helper's sandbox. It reads nothing but its configuration and the kernel's answers, and exits
-along with the helper.
+also deletes the copy of the access rules that a saved ruleset brings back. That would enforce outdated rules, and once
+it had been saved next to the original, the host's ruleset would no longer load.
+
+It has CAP_NET_ADMIN and the helper's sandbox. It reads nothing but its configuration and the kernel's answers, and
+exits along with the helper.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from privhelper.access import commit, encode_table
+from privhelper.access import DELETE_TABLE, commit, encode_table
 from privhelper.netlink import MAX_DATAGRAM, Change, Netlink
 from privhelper.sandbox import NET_ADMIN, Sandbox, drop_privileges
 
@@ -28,12 +31,19 @@ FIRST_SANDBOX_FD: Final = 6  # the owning socket comes last, because it only has
 
 _GET_TABLE: Final = 0xA01
 _PAUSE_S: Final = 0.05  # between two checks for the table, however often the firewall changes
+_RETRY_MS: Final = 200
 
 
 def keep_loaded(
-    requests: Netlink, notifications: socket.socket, table: str, changes: Sequence[Change], lifeline: int | None = None
+    requests: Netlink,
+    notifications: socket.socket,
+    table: str,
+    changes: Sequence[Change],
+    lifeline: int | None = None,
+    stale_table: str = "",
 ) -> None:
-    """Commit `changes` whenever `table` is missing, until the file descriptor `lifeline` becomes readable."""
+    """Commit `changes` whenever `table` is missing, and delete `stale_table` whenever it appears, until the file
+    descriptor `lifeline` becomes readable."""
     poller = select.poll()
     poller.register(notifications, select.POLLIN)
     if lifeline is not None:
@@ -43,9 +53,16 @@ def keep_loaded(
         if requests.ask(_GET_TABLE, encode_table(table)) is None:
             with suppress(OSError):  # the next change brings another attempt, and `status --check` misses the table
                 commit(requests, changes)
+
+        timeout_ms = None
+        if stale_table and requests.ask(_GET_TABLE, encode_table(stale_table)) is not None:
+            try:
+                commit(requests, [Change(DELETE_TABLE, encode_table(stale_table))])
+            except OSError:  # nft still owns it, and the kernel won't tell us when that ends
+                timeout_ms = _RETRY_MS
         time.sleep(_PAUSE_S)
 
-        if lifeline in dict(poller.poll()):
+        if lifeline in dict(poller.poll(timeout_ms)):
             return
         with suppress(OSError):  # none is left, or some were lost
             while True:
@@ -64,7 +81,7 @@ def main() -> None:
     sandbox.restrict_files()
     sandbox.restrict_calls()
 
-    keep_loaded(requests, notifications, configuration["table"], changes, LIFELINE_FD)
+    keep_loaded(requests, notifications, configuration["table"], changes, LIFELINE_FD, configuration["stale_table"])
     os._exit(0)
 
 

@@ -12,7 +12,8 @@ systemd keeps the owning socket, also across restarts. Without systemd, or if it
 helper exits (`restore_lasting_copy`). The helper never gets the socket, unless it needs one for access rules anyway.
 
 The flag `persist` would make one copy do. But a ruleset that is saved with such a table can fail to load, and leave the
-host without its own firewall.
+host without its own firewall. The table of the access rules does have it, so with an nft that saves the flag, a node
+with rules always has a keeper.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from wesher.launcher.sandbox.prepare import prepare_sandbox
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.sockets import store_socket
 from wesher.launcher.spawn import LaunchError, block_signals, open_dev_null, spawn
+from wesher.launcher.wireguard.access_names import name_table
 
 STORED_FD_NAME: Final = "access"  # the same socket owns the table of the access rules
 
@@ -92,6 +94,7 @@ def load_firewall(
             owned_table = name_owned_table(interface, netfilter.port)
             changes = _list_changes(guard, egress, owned_table, TableFlag.OWNER, has_bridge_table=has_bridge_table)
             commit(netfilter, changes)
+        may_rules_be_copied = bool(guard.pinned.allow) and nft.saves_persistent_tables()
     except OSError as error:
         fault = Fault.GUARD_REFUSED(reason=error.strerror)
         if guard.pinned.allow:
@@ -103,11 +106,12 @@ def load_firewall(
         stored = owner
 
     lifeline = None
-    if stored is None or not owned_table:
+    if stored is None or not owned_table or may_rules_be_copied:
         restoration = list(_list_changes(guard, egress, lasting_table, TableFlag(0), has_bridge_table=has_bridge_table))
         if not owned_table:  # then a flush opens a gap, of which `status --check` has to know
             restoration.append(nft.add_chain(lasting_table, RESTORED_CHAIN))
-        lifeline = _start_keeper(lasting_table, restoration, owner, helper, sandbox_mode)
+        stale_table = name_table(interface).rstrip() if guard.pinned.allow else ""
+        lifeline = _start_keeper(lasting_table, restoration, stale_table, owner, helper, sandbox_mode)
     return Firewall(stored, lifeline, owned_table or lasting_table, egress)
 
 
@@ -157,12 +161,13 @@ def _list_changes(
 
 
 def _start_keeper(
-    table: str, restoration: list[Change], owner: socket.socket, user: Credentials, sandbox_mode: str
+    table: str, restoration: list[Change], stale_table: str, owner: socket.socket, user: Credentials, sandbox_mode: str
 ) -> int:
     """Start the keeper, and return the file descriptor whose closing makes it exit."""
     prepared = prepare_sandbox(sandbox_mode, HELPER_PROFILE, Grants())
     configuration = {
         "table": table,
+        "stale_table": stale_table,
         "changes": [(change.kind, change.body.hex(), change.flags) for change in restoration],
         "sandbox": asdict(prepared.to_sandbox(keeper.FIRST_SANDBOX_FD)),
     }
