@@ -7,7 +7,6 @@ systemd-resolved, so we ask the servers behind it.
 
 from __future__ import annotations
 
-import re
 import secrets
 import socket
 from contextlib import suppress
@@ -16,7 +15,6 @@ from privhelper.addressing import Address
 from wesher.common.dns import files
 from wesher.common.dns.messages import encode_query, parse_query
 from wesher.common.dns.transport import ask_in_turn
-from wesher.common.host.files import read_text
 
 
 class _NoResponse(TimeoutError):
@@ -49,10 +47,9 @@ def _expand(host: str) -> list[str]:
 
 def _read_search_domains() -> list[str]:
     """Return the domains in the last `search` or `domain` line of resolv.conf, or else that of this host's name."""
-    lines = re.findall(r"^(?:search|domain)[ \t]+([^;#\n]*)", read_text("/etc/resolv.conf"), re.MULTILINE)
-    domains = lines[-1].split() if lines else []
-    if domains:
-        return [domain.strip(".") for domain in domains]
+    lines = files.read_resolv_conf(files.RESOLV_CONF, "search", "domain")
+    if lines:
+        return [domain.strip(".") for domain in lines[-1]]
     _, _, host_domain = socket.gethostname().partition(".")
     return [host_domain]
 

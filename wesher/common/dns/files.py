@@ -12,19 +12,17 @@ from privhelper.addressing import Address
 from wesher.common.config.options import DNS_PORT
 from wesher.common.host.files import read_text
 
+RESOLV_CONF: Final = "/etc/resolv.conf"
+
 _MAX_RESOLVERS: Final = 3  # as in resolv.conf(5)
 
-_NAMESERVER: Final = re.compile(r"^nameserver[ \t]+([^\s;#]+)()", re.MULTILINE)
-_DNSMASQ_SERVER: Final = re.compile(r"^server=([\dA-Fa-f.:]+)(?:#(\d+))?[ \t]*$", re.MULTILINE)
-_UPSTREAM_FILES: Final = {
-    "/run/systemd/resolve/resolv.conf": _NAMESERVER,
-    "/run/NetworkManager/no-stub-resolv.conf": _NAMESERVER,
-    "/run/dnsmasq/resolv.conf": _NAMESERVER,
-    "/etc/dnsmasq.conf": _DNSMASQ_SERVER,
-    "/etc/dnsmasq.d/*": _DNSMASQ_SERVER,
-    "/etc/pihole/dnsmasq.conf": _DNSMASQ_SERVER,
-}
+_UPSTREAM_FILES: Final = (
+    *("/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf", "/run/dnsmasq/resolv.conf"),
+    *("/etc/dnsmasq.conf", "/etc/dnsmasq.d/*", "/etc/pihole/dnsmasq.conf"),
+)
 """Where the usual resolvers on a host list the servers that they ask in turn."""
+
+_DNSMASQ_SERVER: Final = re.compile(r"^server=([\dA-Fa-f.:]+)(?:#(\d+))?[ \t]*$", re.MULTILINE)
 
 
 class Resolver(NamedTuple):
@@ -55,7 +53,7 @@ def find_own_line(host: str, interface: str) -> Address | None:
 def read_resolvers() -> list[Resolver]:
     """Return this host's DNS servers, such as the stub of systemd-resolved. Raises OSError if resolv.conf exists but
     can't be read."""
-    resolvers = _read_servers("/etc/resolv.conf", _NAMESERVER)
+    resolvers = read_nameservers(RESOLV_CONF)
     if not resolvers:
         return [Resolver("127.0.0.1")]
     return resolvers[:_MAX_RESOLVERS]
@@ -64,14 +62,25 @@ def read_resolvers() -> list[Resolver]:
 def read_upstreams(*, may_list_directories: bool = True) -> list[Resolver]:
     """Return the servers behind the resolver on this host, as far as we may read its files."""
     upstreams = []
-    for path_pattern, line_pattern in _UPSTREAM_FILES.items():
-        paths = sorted(glob.glob(path_pattern)) if may_list_directories else [path_pattern]
+    for pattern in _UPSTREAM_FILES:
+        read_servers = read_nameservers if pattern.endswith("resolv.conf") else _read_dnsmasq_servers
+        paths = sorted(glob.glob(pattern)) if may_list_directories else [pattern]
         for path in paths:
             with suppress(OSError):
-                upstreams += _read_servers(path, line_pattern)
+                upstreams += read_servers(path)
     return upstreams[:_MAX_RESOLVERS]
 
 
-def _read_servers(path: str, line_pattern: re.Pattern[str]) -> list[Resolver]:
-    """Return the servers in a file. The two groups of `line_pattern` are an address and a port, which may be empty."""
-    return [Resolver(address, int(port or DNS_PORT)) for address, port in line_pattern.findall(read_text(path))]
+def _read_dnsmasq_servers(path: str) -> list[Resolver]:
+    return [Resolver(address, int(port or DNS_PORT)) for address, port in _DNSMASQ_SERVER.findall(read_text(path))]
+
+
+def read_nameservers(path: str) -> list[Resolver]:
+    """Return all servers in a resolv.conf. Raises OSError if it exists but can't be read."""
+    return [Resolver(address) for address, *_ in read_resolv_conf(path, "nameserver")]
+
+
+def read_resolv_conf(path: str, *keywords: str) -> list[list[str]]:
+    """Return the values in each line that begins with one of `keywords`, and has any. Raises OSError."""
+    lines = [re.sub("[#;].*", "", line).split() for line in read_text(path).splitlines()]
+    return [fields[1:] for fields in lines if len(fields) > 1 and fields[0] in keywords]

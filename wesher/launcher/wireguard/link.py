@@ -12,15 +12,15 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address, derive
 from privhelper.host_networks import ALIAS, HostNetworks
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, u32, unpack_int
 from privhelper.options import Pinned
-from privhelper.resolvers import MAX_RESOLV_CONF_BYTES, RESOLV_CONF, parse_resolv_conf
 from privhelper.routes import RULE_PRIORITY, is_own_rule
 from privhelper.rtnetlink import (
     DELETE_LINK,
@@ -37,6 +37,7 @@ from privhelper.rtnetlink import (
     read_links,
 )
 from privhelper.wireguard import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, UserspaceDevice, read_device
+from wesher.common.dns.files import RESOLV_CONF, read_nameservers
 from wesher.common.host.processes import list_processes
 from wesher.common.host.wireguard import Backend
 from wesher.common.wording.faults import Fault
@@ -187,14 +188,17 @@ def find_ipv6_remedy(routing: Netlink, name: str) -> str | None:
 
 
 def read_host_resolvers() -> Sequence[Address]:
-    resolvers: list[Address] = []
+    """Return the valid addresses in those of RESOLVER_FILES that can be read, without any interface."""
+    resolvers = []
     for path in RESOLVER_FILES:
-        try:
-            with open(path, encoding="utf-8", errors="replace") as file:
-                resolvers += parse_resolv_conf(file.read(MAX_RESOLV_CONF_BYTES))
-        except OSError:
-            continue
-    return resolvers
+        with suppress(OSError):
+            resolvers += read_nameservers(path)
+
+    addresses = []
+    for resolver in resolvers:
+        with suppress(ValueError):
+            addresses.append(ip_address(resolver.address.partition("%")[0]))
+    return addresses
 
 
 def read_userspace_device(uapi: socket.socket, pinned: Pinned) -> tuple[int, bytes]:
