@@ -38,7 +38,7 @@ HOMES = {  # a library, and the only modules that may import it
         "wesher.launcher.approved_name",
         "wesher.launcher.wireguard.link_setup",
         "wesher.common.admission.grants",
-        "wesher.owner.commands.guests.adding",
+        "wesher.owner.commands.guest_add",
         "wesher.owner.local.key_copies",
         "wesher.owner.remote.handshake",
     },
@@ -53,7 +53,7 @@ HOMES = {  # a library, and the only modules that may import it
     "pwd": {"wesher.common.host.users"},
     "jinja2": {"wesher.owner.views.report.page"},
     "rich": {"wesher.owner.terminal"},
-    "tomlkit": {"wesher.owner.changes.hubs", "wesher.owner.local.editor"},
+    "tomlkit": {"wesher.owner.views.guests", "wesher.owner.local.editor"},
     "subprocess": {"wesher.common.host.programs", "wesher.owner.process"},
     "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.admin.installer", "wesher.owner.remote.session"},
 }

@@ -22,25 +22,27 @@ from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoin
 from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.output.messages import UserError
 from wesher.owner import terminal
-from wesher.owner.commands import access as auditing
-from wesher.owner.commands import adding, approval, comparison, founding, identity, invitations, removal
+from wesher.owner.commands import adding, approval, founding, guest_add, identity, invitations, removal
 from wesher.owner.commands import owners as ownership
 from wesher.owner.commands import run as running
-from wesher.owner.commands import status as reporting
 from wesher.owner.commands import upgrade as upgrading
-from wesher.owner.commands.guests import adding as guests
-from wesher.owner.commands.guests.new_key import replace_key
+from wesher.owner.commands.access import show_access
+from wesher.owner.commands.apply import apply_file
+from wesher.owner.commands.comparison import compare_files
+from wesher.owner.commands.guest_config import show_config
+from wesher.owner.commands.guest_new_key import replace_key
+from wesher.owner.commands.plan import show_plan
+from wesher.owner.commands.report import write_report
+from wesher.owner.commands.status import show_status
 from wesher.owner.commands.why import command as diagnosing
 from wesher.owner.invocation import Invocation, set_invocation
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import STOP_SIGNALS
-from wesher.owner.rollout import rollout
 from wesher.owner.rollout.enrolment import Choices
 from wesher.owner.rollout.releases import is_release_file
 from wesher.owner.signing.record import OWNER_KEY_IN_HOME
 from wesher.owner.survey.tokens import Inviter
-from wesher.owner.views.report import page
 from wesher.version import VERSION
 
 _HEADINGS: Final = {
@@ -265,7 +267,7 @@ def status(project: Project, nodes: Sequence[str], waived: Sequence[str], *, as_
     named. Each guest-endpoint is tested with a handshake from this computer. Exits with status 4 if a node has a
     problem, differs from the file, or is missing from it.
     """
-    reporting.status(project, nodes, waived, as_json=as_json)
+    show_status(project, nodes, waived, as_json=as_json)
 
 
 @cli.command()
@@ -298,11 +300,11 @@ def plan(
     then also shows changed owners, logins and guests, and deleted assertions.
     """
     if against is None:
-        rollout.plan(project, nodes, cut_off, waived, as_json=as_json)
+        show_plan(project, nodes, cut_off, waived, as_json=as_json)
     elif nodes or cut_off or waived:
         raise click.UsageError("--against compares whole files; leave out NODES, --cut-off and --allow-drift")
     else:
-        comparison.compare(project, against, as_json=as_json)
+        compare_files(project, against, as_json=as_json)
 
 
 @cli.command()
@@ -322,7 +324,7 @@ def access(project: Project, nodes: Sequence[str], source: str, *, as_json: bool
 
     To ask about one port, write NODE:PORT, as in db1:5432.
     """
-    auditing.access(project, nodes, source, as_json=as_json)
+    show_access(project, nodes, source, as_json=as_json)
 
 
 @cli.command()
@@ -349,7 +351,7 @@ def report(project: Project) -> None:
     Save it, as in `wesher-owner report >~/mesh.html`, and open it in a browser. The page needs no network and has no
     script, but it would guide an attacker, so don't publish it. Exits with status 0 even if it shows problems.
     """
-    page.report(project)
+    write_report(project)
 
 
 @cli.command()
@@ -379,7 +381,7 @@ def apply(
     Exits with status 6 if a member without a login still differs from the file, and prints its fix. Needs an owner key
     only to give a node its guest-key.
     """
-    rollout.apply(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
+    apply_file(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
 
 
 @cli.command()
@@ -625,7 +627,7 @@ def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
     a node nor into the file. Needs no owner key. Exits with status 4 if the device was added, but a handshake shows
     that its endpoint is certainly wrong.
     """
-    guests.add_guest(project, guests.NewGuest(**arguments), yes=yes)
+    guest_add.add_guest(project, guest_add.NewGuest(**arguments), yes=yes)
 
 
 @guest.command()
@@ -636,7 +638,7 @@ def config(project: Project, name: str) -> None:
 
     Then its endpoint is tested with a handshake. Exits with status 4 if the endpoint is certainly wrong.
     """
-    guests.show_config(project, name)
+    show_config(project, name)
 
 
 @guest.command("new-key")

@@ -300,7 +300,8 @@ class FakeHost:
             return self.examine(request)
         match request:
             case protocol.GetFacts():
-                return self._describe() if request.with_agent else replace(self._describe(), running=None)
+                facts = self._describe() if request.with_agent else replace(self._describe(), running=None)
+                return protocol.abridge(facts) if request.is_brief else facts
             case protocol.GetHealth():
                 return protocol.Health(problems=())
             case protocol.Deliver():

@@ -409,7 +409,9 @@ def moved(team: Team) -> Team:
 
 def test_a_revocation_names_the_former_hub_and_status_fails_once_that_is_back(moved: Team) -> None:
     moved.hub1.is_joined = False
-    moved.web1.others = [Member(name=Name("hub1"), state="failed", subnets=(moved.hub1.guest_interface.net,))]
+    moved.web1.others = [
+        Member(name=Name("hub1"), state="failed", address=moved.hub1.address, subnets=(moved.hub1.guest_interface.net,))
+    ]
     assert re.search("warning.* hub1 .*bob-phone", moved.desk.succeed("revoke bob-phone").screen)
 
     moved.hub1.is_joined = True

@@ -652,8 +652,9 @@ def test_removing_a_guest_closes_the_other_nodes_while_its_own_is_away(team: Tea
     assert team.desk.run("remove @bob").status == 1
     assert not team.web1.settings["WESHER_GUESTS"]
     team.hub1.faults.clear()
-    assert "wesher-owner apply" in team.desk.succeed("remove @bob").out
-    assert team.served == []
+    team.desk.succeed("remove @bob")
+    assert (team.served, "bob-mac" in team.desk.file.read_text()) == ([], False)
+    team.desk.succeed("plan")
 
 
 def test_a_group_reaches_nothing_once_it_is_removed(team: Team) -> None:

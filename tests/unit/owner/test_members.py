@@ -91,7 +91,7 @@ def test_access_shows_the_files_rules_only_for_members_that_have_them(desk: Desk
     rules = json.loads(desk.succeed("access anna bob carl --json").out)["rules"]
     assert [(one["node"], one["ports"], one["admits"]) for one in rules] == [
         ("anna", "22+80", ["db1"]),
-        ("carl", None, ["db1", "anna", "bob"]),
+        ("carl", None, ["anna", "bob", "db1"]),
     ]
 
 

@@ -19,7 +19,7 @@ from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Guest, Health, Member, Refusal
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
-from wesher.owner.survey import members
+from wesher.owner.survey import inquiry
 
 MTU = '["*"]\nmtu = 1380'
 GARBAGE = (
@@ -104,7 +104,7 @@ def test_a_run_that_cannot_go_on_names_a_subnet_that_should_shrink_and_a_member_
 def test_a_node_that_invents_members_cannot_hold_up_a_change_for_long(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(members, "time", SimpleNamespace(monotonic=count(step=70).__next__))
+    monkeypatch.setattr(inquiry, "time", SimpleNamespace(monotonic=count(step=70).__next__))
     (db1,) = desk.own("db1")
     db1.others = [Member(name=Name(f"x{number}"), state="alive") for number in range(900)]
     desk.append(MTU)
@@ -147,7 +147,7 @@ def test_a_node_that_is_skipped_is_named_beforehand_and_fails_the_checks(desk: D
 def test_a_member_without_a_login_is_listed_and_fails_the_checks_unless_that_is_intended(desk: Desk) -> None:
     (db1,) = desk.own("db1")
     db1.others = [
-        Member(name=Name("anna"), state="failed"),
+        Member(name=Name("anna"), state="failed", address=NET[9]),
         Member(name=Name("ci-1"), state="left", token=Name("ci-*")),
     ]
     assert [desk.run(words).status for words in ("plan", "access", "status")] == [1, 1, 4]
@@ -250,6 +250,7 @@ def test_status_shows_health_drift_open_nodes_and_other_owners(desk: Desk) -> No
 def test_access_combines_each_nodes_rules_with_the_others_guests(desk: Desk) -> None:
     gw1, web1 = desk.own("gw1", "web1")
     gw1.settings["WESHER_ALLOW"] = "web*:80,web1+tv:192.168.7.0/24:443"
+    web1.settings["WESHER_ACCEPT_ROUTES"] = "192.168.7.0/24"
     gw1.guests = [Guest(name=Name("tv"), reach=(ip_network("192.168.7.5"),))]
     web1.guests = [Guest(name=Name("phone"), reach=(NET,))]
     assert [(*one.values(),)[:5] for one in json.loads(desk.succeed("access --json").out)["rules"]] == [

@@ -174,7 +174,7 @@ def test_a_silent_hub_only_counts_as_down_if_another_node_has_lost_it(team: Team
     team.hub1.faults["probe"] = lambda: TIMED_OUT
     assert team.why("anna-mac db1:22")[:2] == (1, "hub1")
 
-    team.db1.lie_about_itself(members=(Member(name=Name("hub1"), state="failed"),))
+    team.db1.lie_about_itself(members=(Member(name=Name("hub1"), state="failed", address=team.hub1.address),))
     assert team.why("anna-mac db1:22").status == 4
     assert team.fix == Fault.NODE_DOWN().remedy
     team.hub1.faults.clear()

@@ -28,7 +28,7 @@ from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Route, Running
+from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Route, Running, abridge
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wire.endpoint import is_private
@@ -96,7 +96,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         with suppress(DaemonNotRunning):
             running = _describe_running(daemon, name, request)
 
-    return Facts(
+    facts = Facts(
         version=VERSION,
         name=Name(name),
         is_container=is_container,
@@ -118,6 +118,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         ingress=ingress,
         running=running,
     )
+    return abridge(facts) if request.is_brief else facts
 
 
 def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:

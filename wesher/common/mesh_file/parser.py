@@ -146,6 +146,18 @@ class MeshFile:
                 addresses[self.inventory.find_node(section.title) or section.title] = section.public_addresses
         return addresses
 
+    @cached_property
+    def advertised_subnets(self) -> dict[Network, list[str]]:
+        """Each subnet in a `routes`, with the names and patterns of its gateways."""
+        # A removed node's name may linger in a group. Its rules have gone with its section, so it would look wide open.
+        titles = {section.title.lower() for section in self.sections}
+        gateways: dict[Network, list[str]] = {}
+        for pattern in self.patterns:
+            if pattern.endswith("*") or pattern in titles:
+                for subnet in self.select_written(pattern).list_subnets("routes"):
+                    gateways.setdefault(subnet, []).append(pattern)
+        return gateways
+
     def select_public_ports(self, node_name: str) -> Ports:
         """Return the ports at the node's public addresses that every guest with an exit may reach."""
         for section in reversed(self.select_sections(node_name)):
@@ -386,14 +398,6 @@ def _check_combined_settings(file: MeshFile, locate: Locate) -> None:
                     raise ValueError(f"{name}, with all that applies to {pattern}: {error}") from None
                 if net is not None and name in ROUTE_SETTINGS:
                     check_subnets(name, settings.list_subnets(name), net)
-
-        # A pattern's nodes may each have further routes, and routes that the file doesn't mention may be set by hand.
-        if written.has("routes") and written.allow and file.inventory.find_node(pattern):
-            subnets = file.select(pattern).list_subnets("routes")
-            with locate(last_titles["allow"], "allow"):
-                for rule in written.allow:
-                    if rule.destination and not any(contains(subnet, rule.destination) for subnet in subnets):
-                        raise ValueError(f"allow: {rule.destination} is not within one of the routes of {pattern}")
 
 
 def _check_guest_net(file: MeshFile, net: Network) -> None:

@@ -65,10 +65,12 @@ class ExitFilter:
         """Return the filter that closes whatever this one or the `entries` do."""
         return ExitFilter(tuple(dict.fromkeys((*self.entries, *entries))))
 
-    def describe(self, address: IPv4Address) -> str:
-        """Return words such as `45.33.2.2 (db1)`."""
-        nodes = dict.fromkeys(entry.node for entry in self.entries if entry.address == address)
-        return f"{address} ({', '.join(nodes)})"
+    def describe_addresses(self) -> dict[IPv4Address, str]:
+        """Return words such as `45.33.2.2 (db1)` for each address."""
+        nodes: dict[IPv4Address, dict[str, None]] = {}
+        for entry in self.entries:
+            nodes.setdefault(entry.address, {})[entry.node] = None
+        return {address: f"{address} ({', '.join(names)})" for address, names in nodes.items()}
 
 
 _parse_rules: Final = lru_cache(maxsize=256)(Policy.parse)

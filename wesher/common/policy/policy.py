@@ -16,7 +16,7 @@ from privhelper.options import AcceptedSubnet, AccessRule
 from privhelper.rules import matches_name
 from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
-from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.patterns import NameIndex, PatternIndex
 from wesher.common.config.settings import Settings
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, merge_ports, subtract_ports
@@ -98,6 +98,19 @@ class Policy:
             return bool(gateways)
         return matches_name(gateways, via)
 
+    def may_route(self, subnet: Network, gateway: str) -> bool:
+        """Return whether the node may send anything for `subnet` to this gateway, or is a gateway of that subnet too.
+
+        `gateway` can also be a pattern, of whose nodes any will do.
+        """
+        if any(subnet.overlaps(own) for own in self.subnets):
+            return True
+        for route in self.accepted:
+            is_allowed = matches_name(route.gateways, gateway) or _intersect_patterns([gateway], route.gateways)
+            if is_allowed and subnet.overlaps(route.network):
+                return True
+        return False
+
     def list_gateways(self, address: Address) -> list[str]:
         """Return the patterns of the nodes that may be this node's gateway to `address`."""
         patterns: list[str] = []
@@ -177,6 +190,10 @@ class Policy:
             for position in index.find(source.name):
                 admitted[position].append(source)
         return list(zip(self.grants, admitted, strict=True))
+
+    def list_admitted_nodes(self, nodes: NameIndex) -> list[Sequence[str]]:
+        """Return, for each of the `grants`, the names of the `nodes` that it admits."""
+        return [nodes.select(grant.names) for grant in self.node_grants]
 
     def find_closed_ports(self, source: Source, target: Target) -> Ports:
         """Return the ports of `target` that are closed to `source` at any address of its destination."""

@@ -10,7 +10,8 @@ A node may be hostile, so each field of an answer has a type that checks it (par
 
 import json
 import re
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
@@ -107,6 +108,7 @@ class Done:
 class GetFacts:
     with_statements: bool = False
     with_members: bool = True
+    is_brief: bool = False  # leave out `known_guests` and the ordinary members, which grow with the mesh on every node
     with_agent: bool = True  # if False, only root's files are read, and `Facts.running` is None
     net: Subnet | None = None  # the overlay net that the host is about to get, for `Facts.ingress`
     sent_at: int | None = None  # in seconds since 1970
@@ -142,6 +144,11 @@ class Member:
     def is_expected(self) -> bool:
         """Whether it is in the mesh, or may come back by itself."""
         return self.state in ("alive", "suspect", "failed")
+
+    def is_ordinary(self, owners: Collection[bytes]) -> bool:
+        """Return whether it is alive, approved by one of the `owners` if there are any, and reached directly."""
+        is_approved = self.signer in owners or not owners
+        return self.state == "alive" and is_approved and self.path == "direct"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,13 +226,14 @@ class Running:
     unsigned: Text
     allow: RulesText
     guests: GuestsText = ""  # the setting, as it is in force
-    accept_routes: Text = ""  # likewise
+    accept_routes: Text | None = None  # likewise, or None if this version doesn't tell
     public_key: Key | None  # None without an owner, like the next
     gossip_key: Key | None
     address: Address
     is_hidden: bool
     is_approved: bool
     members: tuple[Member, ...]
+    omitted_members: int = 0  # how many ordinary ones a brief answer leaves out
     routes: tuple[Route, ...] = ()
     applicants: tuple[Applicant, ...] = ()
     statements: tuple[Statement, ...] = ()
@@ -255,6 +263,30 @@ class Facts:
     clock_skew_s: int = 0  # from `GetFacts.sent_at`, in either direction
     ingress: Ingress | None = None
     running: Running | None
+
+    @property
+    def saved_settings(self) -> Settings:
+        return Settings(dict(self.settings))
+
+    @property
+    def settings_in_force(self) -> Settings:
+        """The saved settings, but with the rules, guests and accepted routes that the node runs with."""
+        node = self.running
+        if node is None:
+            return self.saved_settings
+        in_force = {"allow": node.allow, "guests": node.guests}
+        if node.accept_routes is not None:
+            in_force["accept-routes"] = node.accept_routes
+        return self.saved_settings.with_values(in_force)
+
+
+def abridge(facts: Facts) -> Facts:
+    """Return the answer to a GetFacts that `is_brief`."""
+    node = facts.running
+    if node is not None:
+        members = tuple(member for member in node.members if not member.is_ordinary(node.owners))
+        node = replace(node, members=members, omitted_members=len(node.members) - len(members))
+    return replace(facts, known_guests=(), running=node)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -498,7 +498,9 @@ class Fault(Enum):
     FILE_DENIES = ("`must-deny` in the mesh file keeps {other_name} from {target}",
         f"if that is no longer wanted, change the assertion in the section {{section}}, {_ADD_RULE}")
     FILE_LACKS_ROUTE = ("the mesh file gives {name} no route to {address}",
-        'add "{address}" to `accept-routes` in the section of {name}, and run: wesher-owner apply')
+        'add "{route}" to `accept-routes` in the section of {name}, and run: wesher-owner apply')
+    MEMBER_LACKS_ROUTE = ("{name} does not accept a route to {address}",
+        "run this on {name}: sudo wesher set accept-routes+={route}")
     SERVICE_ABSENT = ("nothing is listening on TCP port {port} of {name}",
         "start the service; `sudo ss -ltnp` there lists the ports that are in use")
     SERVICE_ELSEWHERE = ("the service on TCP port {port} of {name} listens only on {addresses}",

@@ -2,63 +2,120 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 
-from privhelper.addressing import Network
 from wesher.common.config.changes import SETTABLE
-from wesher.common.config.settings import Settings
-from wesher.common.mesh_file.guests import GuestEntry
-from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.findings import Finding, Severity, problem, warning
+from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
-from wesher.common.rpc.protocol import Facts, Guest
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Name
+from wesher.owner.changes.hubs import HubChange
+from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guest_history import GuestHistory
 from wesher.owner.fleet.guests import find_heir
 
 
-def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
-    """Yield an error for each conflict about a guest's address or name, a guest-key, or the routes to guests.
+def check_guests(
+    file: MeshFile, fleet: Fleet, chosen: Collection[HubChange], changing: Mapping[str, HubChange]
+) -> Iterator[Finding]:
+    """Yield a problem for each reason why no guest may be admitted, along with any warnings.
 
-    It doesn't check whether the guests have been revoked.
+    `chosen` has an entry for each chosen node, and `changing` for those whose guests differ from the file.
     """
+    for hub in sorted({entry.via for entry in file.inventory.guests.values()}.difference(fleet.own.logins)):
+        yield warning(f"you have no login for {hub}, so its guests were neither checked nor changed")
+
+    node_names = {name.lower() for name, member in fleet.seen.items() if member.is_expected}
+    yield from map(problem, _list_taken_identities(file, fleet, node_names))
+    yield from map(problem, list_key_conflicts(file.inventory, fleet.facts, fleet.guest_history))
+    for name, facts in fleet.facts.items():
+        yield from map(problem, _list_route_conflicts(file, name, facts, fleet.guest_history))
+        yield from map(problem, _list_inheritances(file, facts, node_names, fleet.tokens))
+
+    for change in chosen:
+        if change.wanted.net is not None and change.unlisted:
+            yield problem(f"{change.node} cannot serve guests from the file while it has others")
+
+    served_keys = {guest.public_key for change in chosen for guest in change.facts.guests}
+    is_admitting = any(guest.public_key not in served_keys for change in chosen for guest in change.wanted.guests)
+    for name, facts in fleet.facts.items():
+        if is_admitting and facts.guests_problem:
+            yield _quote(name, facts.guests_problem)
+            yield problem(f"{name} cannot tell which guests it serves or has revoked, so none is admitted")
+
+    yield from (problem(change.expiry_problem) for change in chosen if change.expiry_problem)
+
+    for name, change in changing.items():
+        if change.wanted.net is not None and change.facts.missing_guest_programs:
+            yield _quote(name, change.facts.missing_guest_programs)
+            yield problem(f"{name} cannot serve guests yet; install what it lacks, and try again")
+
+
+def _quote(node: str, text: str) -> Finding:
+    return Finding(Severity.NOTE, text, subjects=(Name(node),), is_quoted=True)
+
+
+def _list_taken_identities(file: MeshFile, fleet: Fleet, node_names: Collection[str]) -> Iterator[str]:
+    """Yield an error for each guest that would take over the address of another guest, or the name of a node.
+
+    A node that was offline would still give an address the rights of its former holder. A guest that its hub serves
+    counts as the same if it has this name or this key, so it can get a new name or a new key, but not both at once.
+    """
+    served_by_address = {(hub, guest.address): guest for hub, guest in reversed(fleet.guests)}
+    served_keys = {(hub, guest.public_key) for hub, guest in fleet.guests}
+
     for name, entry in file.inventory.guests.items():
-        served = facts[entry.via].guests if entry.via in facts else ()
-        holder = _find_other_holder(name, entry, served, history)
+        holder = None
+        if served := served_by_address.get((entry.via, entry.address)):
+            if served.name.raw != name and served.public_key != entry.public_key:
+                holder = served.name
+        elif former := fleet.guest_history.find_holder(entry):
+            holder = former.name
         if holder:
             yield f"another guest called {holder} has had {entry.address}; give {name} an address that was never used"
-        is_not_yet_served = all(guest.public_key != entry.public_key for guest in served)
-        if is_not_yet_served and _is_nodes_name(name, facts):
+
+        if name in node_names and (entry.via, entry.public_key) not in served_keys:
             yield f"the guest {name} would take the rights of the node of that name; rename the guest"
 
-    yield from list_key_conflicts(file.inventory, facts, history)
-    for node, report in facts.items():
-        yield from _list_route_conflicts(file, node, report, history)
-        yield from _list_inheritances(file, node, facts)
 
+def _list_inheritances(
+    file: MeshFile, node: Facts, node_names: Collection[str], tokens: Collection[str]
+) -> Iterator[str]:
+    """Yield an error for each guest that the `node` is to forget, if a rule for it would then admit another node of the
+    same name: a member that the file doesn't list, or any machine that has one of the `tokens`."""
+    before = Policy.of(node.saved_settings)
+    after = file.select_policy(node.name.raw)
+    forgotten_names = before.guest_names - after.guest_names
+    if not forgotten_names:
+        return
 
-def _list_inheritances(file: MeshFile, node: str, facts: Mapping[str, Facts]) -> Iterator[str]:
-    """Yield an error for each guest that the `node` is to forget, if a rule for it would then admit a member of the
-    same name, which the file doesn't list."""
-    for guest in Settings(dict(facts[node].settings)).parse_if_valid("guests") or ():
-        if guest.name in file.inventory.guests or file.inventory.find_node(guest.name):
+    names_in_rules = {name for grant in after.grants for name in grant.names}
+    for name in sorted(forgotten_names & names_in_rules):
+        if file.inventory.find_node(name):
             continue
-        is_named = any(guest.name in rule.names for rule in file.select_rules(node))
-        if is_named and _is_nodes_name(guest.name, facts):
-            yield (
-                f"the node {guest.name} would get the rights that the guest of that name had on {node}; take the name "
-                "out of the rules, or give that node a section with ssh = false"
-            )
+        if name in node_names:
+            heir = f"the node {name}"
+        elif matches(tokens, name):
+            heir = f"a token can admit a node called {name}, which"
+        else:
+            continue
+        yield (
+            f"{heir} would get the rights that the guest of that name had on {node.name}; take the name out of the "
+            "rules, or give that node a section with ssh = false"
+        )
 
 
 def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
-    """Yield an error for each serving node whose key has been retired, or belongs to another node now."""
-    for via, served in inventory.guest_nets.items():
-        if problem := find_retired_key(inventory, via, facts, history):
-            yield problem
-        if served.key is None and via in facts:  # it keeps whichever key it has
-            heir = find_heir(inventory, facts[via])
+    """Yield an error for each hub whose key has been retired, or belongs to another hub now."""
+    for hub, served in inventory.guest_nets.items():
+        if error := find_retired_key(inventory, hub, facts, history):
+            yield error
+        if served.key is None and hub in facts:  # it keeps whichever key it has
+            heir = find_heir(inventory, facts[hub])
             if heir:
-                yield f"{via} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {via}"
+                yield f"{hub} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {hub}"
 
 
 def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts], history: GuestHistory) -> str:
@@ -71,6 +128,7 @@ def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts]
     interface = facts[node].guest_interface if node in facts else None
     if not key and interface is not None:  # the file names no guest-key, so the node keeps its present one
         key = interface.public_key
+
     if not key or key not in history.revoked_keys:
         return ""
     return (
@@ -79,81 +137,27 @@ def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts]
     )
 
 
-def list_routes(settings: Mapping[str, str], name: str) -> list[Network]:
-    """Return the networks in one of the ROUTE_SETTINGS."""
-    return [route.network for route in Settings(settings).parse_if_valid(name) or ()]
-
-
-def _find_other_holder(name: str, entry: GuestEntry, served: Sequence[Guest], history: GuestHistory) -> Name | None:
-    """Return another guest that has had this one's address, and whose rights an offline node would still give it.
-
-    Among the `served` guests, one counts as the same if it has this name or this key. So a guest can get a new name or
-    a new key, but not both at once.
-    """
-    for guest in served:
-        if guest.address == entry.address:
-            is_same = guest.name.raw == name or guest.public_key == entry.public_key
-            return None if is_same else guest.name
-    former = history.find_holder(entry)
-    return former.name if former else None
-
-
-def _is_nodes_name(name: str, facts: Mapping[str, Facts]) -> bool:
-    """Return whether any node knows a member of this name that is in the mesh, or may come back."""
-    for report in facts.values():
-        if report.running is None:
-            continue
-        if any(member.is_expected and member.name.raw.lower() == name for member in report.running.members):
-            return True
-    return False
-
-
 def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: GuestHistory) -> Iterator[str]:
     """Yield an error if the guests' routes would replace hand-made ones on this node, or overlap its own networks."""
     if not file.inventory.guest_nets:
         return
-    wanted_settings = file.select(node)  # these include the routes to guests, which nobody has to write into the file
 
     for setting in ROUTE_SETTINGS:
-        present_routes = list_routes(dict(facts.settings), setting)
-        wanted_routes = list_routes(wanted_settings, setting)
+        present_routes = facts.saved_settings.list_subnets(setting)
+        wanted_routes = file.select(node).list_subnets(setting)  # with those to the guests, which nobody writes
 
-        is_overwritten_by_file = bool(wanted_routes)
-        loses_route = _drops_needed_route(present_routes, wanted_routes, history)
-        if is_overwritten_by_file and loses_route and _is_set_by_hand(file, node, facts, setting):
+        # A container can't tell where its settings have come from, so even one from an earlier file looks hand-made
+        # there. Nobody needs a route to a former guest-net, and counting it would block every change of a guest-net.
+        is_by_hand = not file.select_written(node).has(setting) and SETTABLE[setting].env_var not in facts.from_file
+        dropped_routes = [net for net in present_routes if net not in wanted_routes]
+        if wanted_routes and is_by_hand and any(not history.has_guest_in(net) for net in dropped_routes):
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"
             )
 
-        new_routes = [net for net in wanted_routes if net not in present_routes]
-        yield from _list_overlaps(file.inventory, node, facts, new_routes)
-
-
-def _drops_needed_route(present: Sequence[Network], wanted: Sequence[Network], history: GuestHistory) -> bool:
-    """Return whether the `wanted` routes lack one of the `present` ones, other than a route to a former guest-net.
-
-    Nobody needs a route to a former guest-net. On a container it looks hand-made, so counting it would block every
-    change of a guest-net.
-    """
-    dropped_routes = [net for net in present if net not in wanted]
-    return any(not history.has_guest_in(net) for net in dropped_routes)
-
-
-def _is_set_by_hand(file: MeshFile, node: str, facts: Facts, setting: str) -> bool:
-    """Return whether a node's setting is neither written in the file now, nor known to have come from it earlier.
-
-    A container can't tell where its settings have come from, so even one from an earlier file looks hand-made there.
-    """
-    variable = SETTABLE[setting].env_var
-    return variable not in file.select_written(node) and variable not in facts.from_file
-
-
-def _list_overlaps(inventory: Inventory, node: str, facts: Facts, new_routes: Sequence[Network]) -> Iterator[str]:
-    """Yield an error for each guest-net among a node's `new_routes` that overlaps a network that the node is in."""
-    for via, served in inventory.guest_nets.items():
-        if served.net not in new_routes:
-            continue
-        overlapped = [network for network in facts.networks if served.net.overlaps(network)]
-        if overlapped:
-            yield f"the guest-net of {via}, {served.net}, overlaps {overlapped[0]}, where {node} is; choose another"
+        for hub, served in file.inventory.guest_nets.items():
+            is_new_route = served.net in wanted_routes and served.net not in present_routes
+            overlapped = [network for network in facts.networks if served.net.overlaps(network)]
+            if is_new_route and overlapped:
+                yield f"the guest-net of {hub}, {served.net}, overlaps {overlapped[0]}, where {node} is; choose another"

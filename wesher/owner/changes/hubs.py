@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
-import tomlkit
-
-from privhelper.addressing import Network
+from privhelper.options import intersect
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import choose_earlier, describe_term, has_expired, is_extended
-from wesher.common.host import clock
 from wesher.common.mesh_file.guests import GuestEntry
-from wesher.common.mesh_file.inventory import Inventory, matches
+from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.grants import FromGuest
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, ServeGuests
 from wesher.common.wire.endpoint import is_private
-from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner.fleet.drift import list_setting_drift
 from wesher.owner.fleet.guest_routes import describe_new_subnets
 from wesher.owner.fleet.guests import can_have_guests, find_expiry_problem, find_heir, make_request, to_guest
@@ -41,9 +38,9 @@ class _Difference(NamedTuple):
     needs_new_config: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ServingPlan:
-    """One node's guests as they are, and as the file has them."""
+@dataclass(frozen=True)
+class HubChange:
+    """One node's guests as its `facts` have them at the time `now`, and as they are `wanted` by the file."""
 
     file: MeshFile
     facts: Facts
@@ -51,8 +48,8 @@ class ServingPlan:
     now: float
 
     @classmethod
-    def of(cls, file: MeshFile, facts: Facts) -> ServingPlan:
-        return cls(file, facts, make_request(file, facts.name.raw), clock.wall())
+    def of(cls, file: MeshFile, facts: Facts, now: float) -> HubChange:
+        return cls(file, facts, make_request(file, facts.name.raw), now)
 
     @property
     def inventory(self) -> Inventory:
@@ -62,8 +59,10 @@ class ServingPlan:
     def node(self) -> str:
         return self.facts.name.raw
 
-    @property
+    @cached_property
     def expiry_problem(self) -> str:
+        if self.wanted.net is None:
+            return ""
         return find_expiry_problem(self.inventory, self.facts)
 
     @property
@@ -78,6 +77,12 @@ class ServingPlan:
         return served.key
 
     @property
+    def may_fetch_key(self) -> bool:
+        """Whether the `missing_key` may come from another node. One that replaces a key in use only comes from the
+        user's own copy. Otherwise, whoever controls one commit and any one node could choose the new key."""
+        return not self.facts.guests
+
+    @property
     def heir(self) -> str:
         """The node that takes over this one's key, or "" if none does."""
         return find_heir(self.inventory, self.facts)
@@ -88,39 +93,32 @@ class ServingPlan:
         keys = {entry.public_key for entry in self.inventory.guests.values()}
         return [guest for guest in self.facts.guests if guest.is_from_file and guest.public_key not in keys]
 
-    @property
+    @cached_property
     def staying(self) -> list[Guest]:
         """The guests that keep their tunnels while the settings change, with only what they have before and after."""
         wanted = {(guest.public_key, guest.address): guest for guest in self.wanted.guests}
+        policy = self.file.select_policy(self.node)
         staying = []
         for old in self.facts.guests:
             new = wanted.get((old.public_key, old.address))
-            if new is not None and self._may_stay(old, new):
-                staying.append(self._keep_common_rights(old, new))
+            # An overdue guest is cut off, which works whatever the node's clock says, and even on a full disk.
+            if new is None or not old.is_from_file or self._is_overdue(old, new):
+                continue
+            # The node's firewall knows a guest by its old name until the end. If the new rules treat that name
+            # differently, the guest has to wait, or it would meanwhile have another's rights.
+            if policy.list_grants(FromGuest(old.name.raw)) != policy.list_grants(FromGuest(new.name.raw)):
+                continue
+
+            guest = replace(
+                old,
+                reach=tuple(dict.fromkeys(intersect(new.reach, old.reach))),
+                has_names=old.has_names and (new.has_names or new.has_exit),  # an exit implies names
+                has_exit=old.has_exit and new.has_exit,
+            )
+            if self.facts.can_expire_guests:
+                guest = replace(guest, expires_at=choose_earlier(old.expires_at, new.expires_at))
+            staying.append(guest)
         return staying
-
-    def _may_stay(self, old: Guest, new: Guest) -> bool:
-        """Return whether a guest can keep its tunnel while it changes from `old` to `new`."""
-        if not old.is_from_file:
-            return False
-        # The node's firewall knows a guest by its old name until the end. If the new rules treat that name differently,
-        # the guest has to wait, or it would meanwhile have another's rights.
-        if not self._has_same_rights(old.name, new.name):
-            return False
-        # Cutting off an overdue guest works whatever the node's clock says, and even on a full disk.
-        return not self._is_overdue(old, new)
-
-    def _keep_common_rights(self, old: Guest, new: Guest) -> Guest:
-        """Return `old` with only the reach, DNS names, exit and time that `new` has too."""
-        guest = replace(
-            old,
-            reach=_intersect(old.reach, new.reach),
-            has_names=old.has_names and (new.has_names or new.has_exit),  # an exit implies names
-            has_exit=old.has_exit and new.has_exit,
-        )
-        if self.facts.can_expire_guests:
-            guest = replace(guest, expires_at=choose_earlier(old.expires_at, new.expires_at))
-        return guest
 
     @property
     def connected(self) -> list[Guest]:
@@ -134,17 +132,10 @@ class ServingPlan:
         """Return whether the file's expiry has passed by this computer's clock, but the node still admits the guest."""
         return has_expired(new.expires_at, self.now) and not old.is_expired
 
-    def _has_same_rights(self, name: Name, other: Name) -> bool:
-        """Return whether each of the file's rules for this node matches either both names or neither."""
-        if name == other:
-            return True
-        rules = self.file.select_rules(self.node)
-        return all(matches(rule.names, name.raw) == matches(rule.names, other.raw) for rule in rules)
-
     @property
     def unlisted(self) -> list[Guest]:
         """The guests that were added by hand, although they could be in the file."""
-        if not can_have_guests(self.inventory):
+        if not self.facts.guests or not can_have_guests(self.inventory):
             return []
         adopted = {(guest.public_key, guest.address) for guest in self.wanted.guests}
         added_by_hand = [guest for guest in self.facts.guests if not guest.is_from_file]
@@ -152,6 +143,9 @@ class ServingPlan:
 
     def list_changes(self, known_keys: Collection[bytes] = ()) -> Iterator[GuestChange]:
         """Yield what `apply` would do. A guest with one of the `known_keys` has been in the file before."""
+        if self.wanted.net is None and self.facts.guest_interface is None and not self.facts.guests:
+            return  # like most nodes, it is no hub, and won't become one
+
         yield from self._list_interface_changes()
         for guest in self.missing:  # the node serves them, but the file no longer has their keys
             yield GuestChange(self.node, str(guest.name), f"is cut off, with the key {_show_key(guest)}")
@@ -201,11 +195,15 @@ class ServingPlan:
         interface = self.facts.guest_interface
         if interface is None or self.heir != self.inventory.guests[name].via:
             return False
-        request = make_request(self.file, self.heir)
+        request = self._request_of_heir
         if (interface.net, interface.port) != (request.net, request.port):
             return False
         new = next(guest for guest in request.guests if guest.name.raw == name)
         return not any(difference.needs_new_config for difference in _compare(old, new))
+
+    @cached_property
+    def _request_of_heir(self) -> ServeGuests:
+        return make_request(self.file, self.heir)
 
     def _list_interface_changes(self) -> Iterator[GuestChange]:
         """Yield the changes to the node's interface for guests, which concern them all."""
@@ -249,41 +247,6 @@ class ServingPlan:
             return _Difference(f"restricts its exit for its new address, {wanted.host}")
         return None
 
-    def describe_adoption(self) -> Iterator[str]:
-        """Yield an explanation of the `unlisted` guests, and then the lines that put them into the file."""
-        names = abbreviate_list([guest.name for guest in self.unlisted])
-        yield (
-            f"{self.node} has guests that were added by hand, and so have all its rights: {names}. Remove each with "
-            "`wesher-owner revoke NAME`, or adopt it by adding this to the file, along with rules that name it:"
-        )
-
-        interface = self.facts.guest_interface
-        if interface and self.wanted.net != interface.net:
-            yield ""
-            yield f"    # in the section [{self.node}], with the HOST that the devices connect to"
-            yield f'    guest-net = "{interface.net}"'
-            yield f'    guest-endpoint = "HOST:{interface.port}"'
-            yield f'    guest-key = "{encode_key(interface.public_key)}"'
-
-        for guest in self.unlisted:
-            section = _format_section(self.node, guest)
-            if section:
-                yield ""
-                for line in section.splitlines():
-                    yield f"    {line}"
-
-
-def _format_section(via: str, guest: Guest) -> str:
-    """Return the section that puts a guest of the node `via` into the file, or "" if it lacks a key or IPv4 address."""
-    if not guest.public_key or not isinstance(guest.address, IPv4Address):
-        return ""
-    entry = GuestEntry(via, guest.public_key, guest.address, has_names=guest.has_names, has_exit=guest.has_exit)
-
-    # The node has supplied the name, which may not be valid in the file.
-    name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())
-    name = name[:32].lstrip(".-") or "guest"
-    return tomlkit.dumps({name: entry.to_section()})
-
 
 def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
     """Return whether `host` is a public IPv4 address that the node's exit doesn't know as the node's own yet."""
@@ -292,20 +255,6 @@ def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
     except ValueError:  # an exit carries no IPv6, and a DNS name may resolve differently on the node
         return False
     return not is_private(address) and address not in interface.outer_addresses
-
-
-def _intersect(first: Sequence[Network], second: Sequence[Network]) -> tuple[Network, ...]:
-    """Return the networks that both lists cover. Of two that overlap, that is always the narrower one."""
-    common = []
-    for network in first:
-        for other in second:
-            if not network.overlaps(other):
-                continue
-            if other.prefixlen > network.prefixlen:
-                common.append(other)
-            else:
-                common.append(network)
-    return tuple(dict.fromkeys(common))  # without repetitions
 
 
 def _compare(old: Guest, new: Guest) -> Iterator[_Difference]:
@@ -344,10 +293,10 @@ def _show_key(guest: Guest) -> str:
     return encode_key(guest.public_key or b"")
 
 
-def list_drift(file: MeshFile, facts: Facts) -> list[str]:
+def list_drift(file: MeshFile, facts: Facts, now: float) -> list[str]:
     """Return the settings that differ from the file, plus `guests` if the node serves other guests than it should."""
     drift = list_setting_drift(file, facts)
-    serving = ServingPlan.of(file, facts)
-    if serving.unlisted or any(serving.list_changes()):
+    hub = HubChange.of(file, facts, now)
+    if hub.unlisted or any(hub.list_changes()):
         return list(dict.fromkeys([*drift, "guests"]))
     return drift

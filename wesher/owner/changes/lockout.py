@@ -12,158 +12,192 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
 
-from privhelper.addressing import Address, Network
-from wesher.common.access.policy import list_gains, parse_rules
+from privhelper.addressing import Address
+from privhelper.rules import covers
 from wesher.common.admission.statements import Statements
-from wesher.common.config.changes import SETTABLE
 from wesher.common.config.guests import GuestAddress
-from wesher.common.config.options import describe_value, is_open_to
+from wesher.common.config.options import describe_value
 from wesher.common.config.settings import Settings
-from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
-from wesher.common.mesh_file.parser import ALLOW, GUESTS, ROUTE_SETTINGS
+from wesher.common.mesh_file.inventory import Inventory, overlaps
+from wesher.common.mesh_file.parser import ROUTE_SETTINGS
+from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Source, Target
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.wording.text import Name
-from wesher.owner.changes.conflicts import list_routes
-from wesher.owner.changes.exits import ExitPlan
-from wesher.owner.changes.hubs import ServingPlan
-from wesher.owner.fleet import census
+from wesher.owner.changes.exits import ExitChange
+from wesher.owner.changes.hubs import HubChange
 from wesher.owner.fleet.census import pool_statements
+from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.login_path import LoginPath
-from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import HostError
 
 
-class LocksOut(HostError):
-    """A node's change would cut off one of our logins."""
+class Lockout(NamedTuple):
+    """A login that a change would cut off. `source` is the name or the address from which it comes."""
 
-    @classmethod
-    def of(cls, source: str, path: LoginPath) -> LocksOut:
-        return cls(
-            f"this would cut off your own login, from {Name(source)} to port {path.port} of {path.target}; correct the "
-            f"file or, if you have another way in, run: wesher-owner apply --cut-off {Name(source)}"
+    source: str
+    path: LoginPath
+
+    def __str__(self) -> str:
+        source = Name(self.source)
+        return (
+            f"this would cut off your own login, from {source} to port {self.path.port} of {self.path.target}; correct "
+            f"the file or, if you have another way in, run: wesher-owner apply --cut-off {source}"
         )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class LockoutGuard:
-    """Checks changes against the paths of this command's logins."""
+    """Checks changes against the logins of a `fleet`, which must have been surveyed with their paths.
 
-    session: Session
-    inventory: Inventory
-    paths: Sequence[LoginPath]  # as this computer sees them
-    node_names: Mapping[Address, str]  # of the approved nodes, by their overlay addresses
-    cut_off: Collection[str]  # the names and addresses from --cut-off, whose logins need no protection
+    `cut_off` has the names and addresses from --cut-off, whose logins need no protection.
+    """
 
-    @classmethod
-    def observe(
-        cls, session: Session, inventory: Inventory, facts: Mapping[str, Facts], cut_off: Collection[str]
-    ) -> LockoutGuard:
-        """Return a guard for the session's present logins. The `facts` must include the statements."""
-        names = {}
-        if inventory.net is not None:
-            signed = pool_statements(census.list_running(facts).values(), inventory.owner_keys, inventory.net)
-            names = {certificate.address: certificate.name for certificate in Statements(signed).certificates}
-        paths = list(session.observe_paths().values())
-        return cls(session, inventory, paths=paths, node_names=names, cut_off=cut_off)
+    fleet: Fleet
+    cut_off: Collection[str]
 
-    def check_settings(self, node: Facts, new: Mapping[str, str], served: Sequence[Guest]) -> None:
-        """Raise LocksOut unless the node still lets each login through with the `new` settings. `served` are its own
-        guests, under the names that those settings know them by. Raises ValueError if a setting is invalid."""
-        old = dict(node.settings)
-        for path in self._list_paths(node):
+    def find_lockout(self, node: Facts, new: Settings, served: Sequence[Guest]) -> Lockout | None:
+        """Return a login that the node would no longer let through with the `new` settings, if there is one.
+
+        `served` are the guests that it will then serve itself, under the names that those settings know them by.
+        """
+        before = Policy.of(node.saved_settings)
+        after = Policy.of(new)
+        for path in self._list_paths(node, after):
             source = self._name_source(node, path)
             if not source or self._may_cut_off(source, path):
                 continue
-            if _stops_advertising(old, new, path.source):  # which is how replies find the node's guests
-                raise LocksOut.of(source, path)
-            if self._may_carry(node, path) and not self._is_kept(node, new, served, path):
-                raise LocksOut.of(source, path)
+            # A hub advertises its guests' network so that replies find them.
+            loses_replies = before.advertises(path.source) and not after.advertises(path.source)
+            if loses_replies or (self._may_carry(node, path) and not self._is_kept(node, after, served, path)):
+                return Lockout(source, path)
+        return None
 
-    def keep_guests(self, node: Facts, wanted: Mapping[str, str]) -> dict[str, str]:
+    def keep_guests(self, node: Facts, wanted: Settings) -> Settings:
         """Return the `wanted` settings for closing a node, but still with the guests that our logins come from, and
         their networks. Otherwise a node that calls the owner's own guest revoked would keep all others from closing."""
-        present = dict(node.settings)
-        settings = dict(wanted)
+        present = node.saved_settings
+        guests_by_address: dict[Address, GuestAddress] = {guest.address: guest for guest in present.guests}
         for path in self._list_paths(node):
-            for guest in _read_guests(present):
-                is_needed = guest.address == path.source and not self._may_cut_off(guest.name, path)
-                if is_needed and guest not in _read_guests(settings):
-                    settings[GUESTS] = _add_guest(settings, guest)
-                    settings |= _keep_routes(present, settings, path.source)
-        return settings
+            guest = guests_by_address.get(path.source)
+            if guest is None or guest in wanted.guests or self._may_cut_off(guest.name, path):
+                continue
 
-    def list_endangered(self, plan: ServingPlan) -> dict[Guest, LocksOut]:
-        """Return the guests of a serving node whose tunnels carry a login, and would stop doing so at some step of the
-        plan. Each comes with the error for that."""
+            others = [other for other in wanted.guests if other.name != guest.name and other.address != guest.address]
+            wanted = wanted.with_values({"guests": describe_value((*others, guest))})
+            for name in ROUTE_SETTINGS:
+                is_needed = covers(present.list_subnets(name), guest.address)
+                if is_needed and not covers(wanted.list_subnets(name), guest.address):
+                    wanted = wanted.with_values({name: present.get_explicit(name)})
+        return wanted
+
+    def list_endangered_guests(self, change: HubChange) -> dict[Guest, Lockout]:
+        """Return the guests of a hub whose tunnels carry a login, and would stop doing so at some step of its
+        change."""
+        served = {guest.address: guest for guest in change.facts.guests}
         endangered = {}
-        for path in self._list_paths(plan.facts):
-            for guest in plan.facts.guests:
-                is_carrying = guest.address == path.source and not self._may_cut_off(guest.name.raw, path)
-                if is_carrying and not _keeps_tunnel(plan, guest, path):
-                    endangered[guest] = LocksOut.of(guest.name.raw, path)
+        for path in self._list_paths(change.facts):
+            guest = served.get(path.source)
+            if guest and not self._may_cut_off(guest.name.raw, path) and not _keeps_tunnel(change, guest, path):
+                endangered[guest] = Lockout(guest.name.raw, path)
         return endangered
 
-    def list_endangered_addresses(self, hub: Facts, plan: ExitPlan) -> dict[Address, LocksOut]:
-        """Return the public addresses to which a login goes through this exit node, and would no longer at some step of
-        the plan. Each comes with the error for that."""
-        reported = self.session.hosts[plan.hub].reported_path
-        endangered: dict[Address, LocksOut] = {}
-        for guest in hub.guests:
+    def list_endangered_addresses(self, change: ExitChange) -> dict[Address, Lockout]:
+        """Return the public addresses to which a login goes through an exit node, and would no longer at some step of
+        its change."""
+        all_paths = self.fleet.login_paths
+        reported = self.fleet.reported_paths.get(change.hub)
+        endangered: dict[Address, Lockout] = {}
+        for guest in self.fleet.facts[change.hub].guests:
             if not guest.has_exit or guest.address is None:
                 continue
-            paths = [path for path in self.paths if path.source == guest.address]
+            paths = [path for path in self._paths_from_outside if path.source == guest.address]
             if not paths and reported and reported.source == guest.address:  # we are in a virtual machine on the guest
-                paths = [path._replace(source=guest.address) for path in self.paths]
+                paths = [path._replace(source=guest.address) for path in all_paths]
 
             name = guest.name.raw
-            new_name = _find_guest_name(self.inventory.guest_addresses, guest.address) or name
+            new_name = self._file_guests.get(guest.address, name)
             for path in paths:
-                if _covers(guest.reach, path.target) or self._may_cut_off(name, path):
+                if covers(guest.reach, path.target) or self._may_cut_off(name, path):
                     continue
-                is_open_now = plan.present.is_open(name, path.target, path.port)
-                is_open_meanwhile = plan.narrowed.is_open(name, path.target, path.port)
-                is_open_afterwards = plan.wanted.is_open(new_name, path.target, path.port)
+                is_open_now = change.present.is_open(name, path.target, path.port)
+                is_open_meanwhile = change.narrowed.is_open(name, path.target, path.port)
+                is_open_afterwards = change.wanted.is_open(new_name, path.target, path.port)
                 if is_open_now and not (is_open_meanwhile and is_open_afterwards):
-                    endangered[path.target] = LocksOut.of(name, path)
+                    endangered[path.target] = Lockout(name, path)
         return endangered
 
-    def _list_paths(self, node: Facts) -> list[LoginPath]:
-        """Return the paths that this computer sees, and the one that the node reports for its own login."""
-        reported = self.session.hosts[node.name.raw].reported_path
-        return [*self.paths, reported] if reported else list(self.paths)
+    @property
+    def _inventory(self) -> Inventory:
+        return self.fleet.inventory
+
+    @cached_property
+    def _node_names(self) -> Mapping[Address, str]:
+        """The approved nodes, by their overlay addresses."""
+        if self._inventory.net is None:
+            return {}
+        signed = pool_statements(self.fleet.running.values(), self._inventory.owner_keys, self._inventory.net)
+        return {certificate.address: certificate.name for certificate in Statements(signed).certificates}
+
+    @cached_property
+    def _file_guests(self) -> Mapping[Address, str]:
+        return {entry.address: name for name, entry in self._inventory.guests.items()}
+
+    @cached_property
+    def _paths_by_target(self) -> Mapping[Address, Sequence[LoginPath]]:
+        paths: dict[Address, list[LoginPath]] = {}
+        for path in self.fleet.login_paths:
+            paths.setdefault(path.target, []).append(path)
+        return paths
+
+    @cached_property
+    def _paths_from_outside(self) -> Sequence[LoginPath]:
+        """The paths that don't start at a node, and so may start at a guest."""
+        return [path for path in self.fleet.login_paths if not self._is_in_mesh(path.source)]
+
+    def _list_paths(self, node: Facts, after: Policy | None = None) -> list[LoginPath]:
+        """Return the paths in which the node may have a part, and the one that it reports for its own login."""
+        is_plain_node = after is not None and not after.subnets and not node.saved_settings.routes
+        if is_plain_node and node.running:  # it forwards nothing, so only the logins to itself count
+            paths = list(self._paths_by_target.get(node.running.address, ()))
+        else:
+            paths = list(self.fleet.login_paths)
+
+        if reported := self.fleet.reported_paths.get(node.name.raw):
+            paths.append(reported)
+        return paths
 
     def _may_cut_off(self, source: str, path: LoginPath) -> bool:
         """Return whether --cut-off has the login's source: its name, its address, or the file's name for that guest,
         which may be a new one."""
-        names = {source, str(path.source)}
-        names.update(guest.name for guest in self.inventory.guest_addresses if guest.address == path.source)
+        names = {source, str(path.source), self._file_guests.get(path.source, source)}
         return not names.isdisjoint(self.cut_off)
 
     def _is_in_mesh(self, address: Address) -> bool:
-        return self.inventory.net is not None and address in self.inventory.net
+        return self._inventory.net is not None and address in self._inventory.net
 
     def _name_source(self, node: Facts, path: LoginPath) -> str:
         """Return the name of the device that a login comes from, or its address if that is a node's whose name is
         unknown. Return "" if it comes from outside the mesh, or from this very node."""
         if self._is_in_mesh(path.source):
-            name = self.node_names.get(path.source, str(path.source))
+            name = self._node_names.get(path.source, str(path.source))
             return "" if name == node.name.raw else name
 
         for guest in node.guests:
             if guest.address == path.source:
                 return guest.name.raw
-        admitted_guests = _read_guests(dict(node.settings))
-        return _find_guest_name([*admitted_guests, *self.inventory.guest_addresses], path.source)
+        admitted_guests = Policy.of(node.saved_settings).guests_by_address
+        return admitted_guests.get(path.source) or self._file_guests.get(path.source, "")
 
     def _may_carry(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node itself, or may go through it into one of its subnets."""
         if self._is_own_address(node, path):
             return True
-
         # The subnet may have several gateways, or the login may not come this way, so the node must let it in today.
-        settings = dict(node.settings)
-        return _has_route(settings, "routes", path.target) and self._lets_in(settings, node.guests, path)
+        policies = Policy.of(node.saved_settings), Policy.of(node.settings_in_force)
+        return any(policy.advertises(path.target) and self._lets_in(policy, node.guests, path) for policy in policies)
 
     def _is_own_address(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node's overlay address."""
@@ -173,156 +207,77 @@ class LockoutGuard:
             return path.target == node.running.address
 
         # Without its agent, the node can't tell its address, but its certificate or its own login may show it.
-        if self.node_names.get(path.target) == node.name.raw:
+        if self._node_names.get(path.target) == node.name.raw:
             return True
-        reported = self.session.hosts[node.name.raw].reported_path
+        reported = self.fleet.reported_paths.get(node.name.raw)
         return reported is not None and reported.target == path.target
 
-    def _is_kept(self, node: Facts, new: Mapping[str, str], served: Sequence[Guest], path: LoginPath) -> bool:
-        """Return whether a login that goes to or through the node still works once the node has the `new` settings, and
+    def _is_kept(self, node: Facts, after: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
+        """Return whether a login that goes to or through the node still works once the node has the policy `after`, and
         serves the `served` guests."""
-        is_routed = self._is_in_mesh(path.target) or _has_route(new, "routes", path.target)
-        if not is_routed:
+        before = Policy.of(node.saved_settings)
+        if not self._is_in_mesh(path.target) and not after.advertises(path.target):
             return False
 
-        # A guest's replies must keep going to the node that serves it now. That node would refuse to give up the
-        # guest, but only if we can log in to it.
+        # A guest's replies must keep going to its present hub. That hub would refuse to give up the guest, but only if
+        # we can log in to it.
         is_served_here = any(guest.address == path.source for guest in node.guests)
-        is_served_elsewhere = not is_served_here and not self._is_in_mesh(path.source)
-        if is_served_elsewhere and _loses_gateway(dict(node.settings), new, path.source):
-            return False
+        if not is_served_here and not self._is_in_mesh(path.source):
+            old_gateways = before.list_gateways(path.source)
+            new_gateways = after.list_gateways(path.source)
+            if old_gateways and not any(overlaps(new_gateways, gateway) for gateway in old_gateways):
+                return False
 
-        is_from_unknown_node = self._is_in_mesh(path.source) and path.source not in self.node_names
+        is_from_unknown_node = self._is_in_mesh(path.source) and path.source not in self._node_names
         if not is_from_unknown_node:
-            return self._lets_in(new, served, path)
+            return self._lets_in(after, served, path)
 
-        # We don't know the source's name, perhaps because a token has admitted it.
+        # We don't know the source's name, perhaps because a token has admitted it. The node's agent does, and makes
+        # this check itself. Without the agent, no name at all may lose the port.
         if node.running:
-            return True  # the node's agent does know the name, and makes this check itself
-        return not _closes_port_to_any_name(dict(node.settings), new, path)
+            return True
+        login = Target.at(path.port, path.target)
+        return not any(loss.target.intersect(login) for loss in before.list_gains(since=after))
 
-    def _lets_in(self, settings: Mapping[str, str], served: Sequence[Guest], path: LoginPath) -> bool:
-        """Return whether a node with these settings accepts the login. `served` are the guests that it serves."""
-        served_names = {guest.address: guest.name.raw for guest in served}
-        if self._is_in_mesh(path.source):
-            name = self.node_names.get(path.source, "")
-        elif path.source in served_names:
-            name = served_names[path.source]
-        elif _has_route(settings, "accept-routes", path.source):
-            name = _find_guest_name(_read_guests(settings), path.source)
+    def _lets_in(self, policy: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
+        """Return whether a node with this policy accepts the login. `served` are the guests that it serves."""
+        own_guest = next((guest for guest in served if guest.address == path.source), None)
+        source: Source | None
+        if path.source in self._node_names:
+            source = FromNode(self._node_names[path.source])
+        elif self._is_in_mesh(path.source):
+            source = STRANGER
+        elif own_guest:
+            source = FromGuest(own_guest.name.raw)
         else:
-            return False  # no tunnel of this node accepts that source address
-
-        rules = parse_rules(settings.get(ALLOW, ""))
-        if not rules:
-            return True  # without rules, everything is open
-        is_name_known = bool(name)
-        if not is_name_known:
-            return False
-        return any(matches(rule.names, name) and is_open_to(rule, path.target, path.port) for rule in rules)
+            source = policy.identify(path.source)
+        return source is not None and policy.allows(source, Target.at(path.port, path.target))
 
 
-def _closes_port_to_any_name(old: Mapping[str, str], new: Mapping[str, str], path: LoginPath) -> bool:
-    """Return whether some name may lose access to the login's port when the `new` settings replace the `old` ones."""
-    old_rules = parse_rules(old.get(ALLOW, ""))
-    new_rules = parse_rules(new.get(ALLOW, ""))
-    if new_rules and not old_rules:  # without rules, everything was open
-        return True
-
-    # The arguments are swapped on purpose: the change loses whatever undoing it would gain.
-    lost_rules = list_gains(old=new_rules, new=old_rules)
-    return any(is_open_to(rule, path.target, path.port) for rule in lost_rules)
-
-
-def _keeps_tunnel(plan: ServingPlan, guest: Guest, path: LoginPath) -> bool:
+def _keeps_tunnel(change: HubChange, guest: Guest, path: LoginPath) -> bool:
     """Return whether the guest, with the configuration that its device has, can use the path at every step."""
-    remaining = _find_remaining_guest(plan, guest)
-    if remaining is None:
+    if change.missing_key:
         return False
+
+    # Find the guest as the hub serves it throughout the change.
+    interface = change.facts.guest_interface
+    if not guest.is_from_file:  # it stays as it is, unless the file adopts it
+        remaining = _find_by_key(change.wanted.guests, guest.public_key) or guest
+    elif interface is None or (interface.net, interface.port) != (change.wanted.net, change.wanted.port):
+        return False
+    elif staying := _find_by_key(change.staying, guest.public_key):
+        remaining = staying
+    else:
+        return False
+
     if remaining.expires_at != guest.expires_at:  # it is earlier, and nobody may be there to notice it pass
         return False
     if path.needs_dns and guest.has_names and not remaining.has_names:
         return False
-    if _covers(guest.reach, path.target):
-        return _covers(remaining.reach, path.target)
+    if covers(guest.reach, path.target):
+        return covers(remaining.reach, path.target)
     return remaining.has_exit
 
 
-def _find_remaining_guest(plan: ServingPlan, guest: Guest) -> Guest | None:
-    """Return the guest as the node serves it throughout the plan, or None if its tunnel goes down at some step."""
-    if plan.missing_key:
-        return None
-    if not guest.is_from_file:  # it stays as it is, unless the file adopts it
-        return _find_by_key(plan.wanted.guests, guest.public_key) or guest
-
-    interface = plan.facts.guest_interface
-    if interface is None or interface.net != plan.wanted.net or interface.port != plan.wanted.port:
-        return None
-    return _find_by_key(plan.staying, guest.public_key)
-
-
 def _find_by_key(guests: Iterable[Guest], public_key: bytes | None) -> Guest | None:
-    for guest in guests:
-        if guest.public_key == public_key:
-            return guest
-    return None
-
-
-def _read_guests(settings: Mapping[str, str]) -> Sequence[GuestAddress]:
-    """Return the guests that a node with these settings admits, or none if that setting is invalid."""
-    return Settings(settings).parse_if_valid("guests") or ()
-
-
-def _find_guest_name(guests: Iterable[GuestAddress], address: Address) -> str:
-    """Return the name of the first guest with this address, or ""."""
-    for guest in guests:
-        if guest.address == address:
-            return guest.name
-    return ""
-
-
-def _add_guest(settings: Mapping[str, str], guest: GuestAddress) -> str:
-    """Return the value of the setting `guests` with this one added, in place of any that has its name or address."""
-    guests = [other for other in _read_guests(settings) if other.name != guest.name and other.address != guest.address]
-    return describe_value((*guests, guest))
-
-
-def _keep_routes(old: Mapping[str, str], new: Mapping[str, str], address: Address) -> dict[str, str]:
-    """Return the old values of the settings that have a route for `address`, and would lose it."""
-    old_values = {}
-    for setting in ROUTE_SETTINGS:
-        if _has_route(old, setting, address) and not _has_route(new, setting, address):
-            variable = SETTABLE[setting].env_var
-            old_values[variable] = old[variable]
-    return old_values
-
-
-def _stops_advertising(old: Mapping[str, str], new: Mapping[str, str], address: Address) -> bool:
-    return _has_route(old, "routes", address) and not _has_route(new, "routes", address)
-
-
-def _loses_gateway(old: Mapping[str, str], new: Mapping[str, str], address: Address) -> bool:
-    """Return whether the `old` settings accept gateways for the address, and the `new` ones accept none of those."""
-    old_gateways = _list_gateways(old, address)
-    new_gateways = _list_gateways(new, address)
-    if not old_gateways:
-        return False
-    return not any(overlaps(new_gateways, gateway) for gateway in old_gateways)
-
-
-def _list_gateways(settings: Mapping[str, str], address: Address) -> list[str]:
-    """Return the patterns of the nodes that accept-routes allows as gateways for the address."""
-    patterns: list[str] = []
-    for subnet in Settings(settings).parse_if_valid("accept-routes") or ():
-        if address in subnet.network:
-            patterns += subnet.gateways or ["*"]
-    return patterns
-
-
-def _has_route(settings: Mapping[str, str], setting: str, address: Address) -> bool:
-    """Return whether a subnet in the `setting`, which is routes or accept-routes, contains the address."""
-    return _covers(list_routes(settings, setting), address)
-
-
-def _covers(networks: Sequence[Network], address: Address) -> bool:
-    return any(address in network for network in networks)
+    return next((guest for guest in guests if guest.public_key == public_key), None)

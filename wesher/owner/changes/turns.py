@@ -27,7 +27,7 @@ def list_redundant_groups(nodes: Iterable[Facts]) -> list[set[str]]:
         if node.running is None:
             continue
         name = node.name.raw
-        if not node.running.is_hidden and _is_relay(dict(node.settings)):
+        if not node.running.is_hidden and _is_relay(node.saved_settings):
             groups["relays"].add(name)
         for route in node.running.routes:
             groups["gateways", route.subnet].add(name)

@@ -10,7 +10,6 @@ from typing import Final
 from privhelper.addressing import Network
 from wesher.common.admission.statements import Statements
 from wesher.common.config.new_net import list_free_nets
-from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Running
@@ -25,6 +24,7 @@ from wesher.owner.remote.ssh import Host
 from wesher.owner.rollout.adoption import adopt, check_adoptable
 from wesher.owner.rollout.enrolment import Choices, Enrolment
 from wesher.owner.survey.hosts import inspect_host
+from wesher.owner.survey.requirements import require_current_owners
 from wesher.owner.terminal import noting
 from wesher.owner.views import firewalls
 
@@ -67,7 +67,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
 
         owners = _collect_owners(project, inventory, running)
         if inventory.owners:
-            census.require_current_owners(mesh_nodes, replace(inventory, owners=owners))
+            require_current_owners(mesh_nodes, replace(inventory, owners=owners))
         _refuse_unnamed_newcomers(inventory, running, unnamed_hosts=[name for name in hosts if name not in named_hosts])
 
         founder = ""
@@ -187,7 +187,7 @@ def _find_prepared_net(founder: Host, facts: Facts | None) -> Network | None:
     if node and node.owners:  # ask the running agent: if it was started by hand, no settings file has its net
         return node.net
 
-    settings = Settings(dict(facts.settings))
+    settings = facts.saved_settings
     return settings.overlay_net if settings.get_explicit("overlay-net") else None
 
 

@@ -31,6 +31,7 @@ from wesher.owner.rollout.succession import approve_again, describe_removal, ope
 from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.survey.hosts import survey_mesh
 from wesher.owner.terminal import noting
+from wesher.owner.views.members import quote_unsigned
 
 
 def list_owners(project: Project) -> None:
@@ -79,7 +80,7 @@ def _report_remaining_work(nodes: Mapping[str, Running], inventory: Inventory, c
     """
     for difference in census.compare_owners(nodes, inventory):
         terminal.warn(difference)
-    census.quote_unsigned(nodes)
+    quote_unsigned(nodes)
 
     logins = list_logins(inventory)
     without_login = [name for name in _list_out_of_reach(nodes, inventory) if name not in logins]

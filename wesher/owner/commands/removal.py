@@ -12,22 +12,24 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from wesher.common.config.guests import GUEST_NAME
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.targets import Targets
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, list_logins
 from wesher.owner.local.trust import Difference, list_regrouped
 from wesher.owner.remote.session import Session
 from wesher.owner.rollout.consent import Consent
 from wesher.owner.rollout.guest_keys import recommend_new_key
+from wesher.owner.rollout.guest_revocation import GuestRevocation
 from wesher.owner.rollout.leaving import Departure, have_mesh_forget
 from wesher.owner.rollout.outage import read_gateways, warn_of_lost_subnets
 from wesher.owner.rollout.revocation import Revocation
 from wesher.owner.rollout.rollout import Rollout
+from wesher.owner.rollout.targets import Targets
 
 _TIDY_UP_HINT: Final = "To take the revoked guests out of the nodes' settings, run: wesher-owner apply"
 
@@ -58,19 +60,48 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         revocation.sign()
         revocation.deliver()
 
-    for name in revocation.revoked_nodes:
-        with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
-            project.edit(partial(Editor.drop_login, name=name))
-        project.forget_login(name)
-        if stranded := list(project.trust_file.read().list_guests_of(name)):
-            terminal.show(
-                f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
-                f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
-            )
-    terminal.show(*recommend_new_key(inventory, revocation.revoked_nodes, "Whoever had root there"))
-    revocation.require_complete()
-    if revocation.guests.guests:
-        terminal.show(_TIDY_UP_HINT)
+        for name in revocation.revoked_nodes:
+            with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
+                project.edit(partial(Editor.drop_login, name=name))
+            project.forget_login(name)
+
+            if stranded := list(project.trust_file.read().list_guests_of(name)):
+                terminal.show(
+                    f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
+                    f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to "
+                    "it."
+                )
+        terminal.show(*recommend_new_key(inventory, revocation.revoked_nodes, "Whoever had root there"))
+
+        revocation.require_complete()
+        if revocation.guests.guests and not _forget_revoked_guests(project, session, revocation.guests, cut_off):
+            terminal.show(_TIDY_UP_HINT)
+
+
+def _forget_revoked_guests(
+    project: Project, session: Session, revoked: GuestRevocation, cut_off: Sequence[str]
+) -> bool:
+    """Delete guests that `revoke` has locked out from the nodes' settings too, and return whether that has worked.
+
+    The user has only agreed to the revocation, and the file may be hostile. So if applying it to these nodes would do
+    any more than that, they are left as they are.
+    """
+    outdated = revoked.list_admitting_nodes()
+    if not outdated:
+        return True
+
+    try:
+        file = project.read_trusted()
+        rollout = Rollout.prepare_edit(project, session, file, file, cut_off, outdated)
+        if rollout.obstacles or not rollout.plan.only_forgets(revoked.list_names()):
+            return False
+        rollout.carry_out(opened=())
+    except (CommandError, OSError) as error:
+        terminal.warn(f"the revocation is complete, but {error}")
+        return False
+
+    rollout.show_members(on_stderr=False)
+    return not rollout.plan.containers
 
 
 def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
@@ -117,11 +148,8 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         for name in revocation.node_words:
             _drop_node(project, departure, name)
         try:
-            if guests:
-                is_final = not revocation.guests_in_doubt
-                _tidy_up(project, session, file, expected_file, guests, cut_off, is_final=is_final, yes=yes)
-            elif revocation.guests.guests:
-                terminal.show(_TIDY_UP_HINT)
+            if guests or revocation.guests.guests:
+                _tidy_up(revocation, file, expected_file, guests, yes=yes)
         finally:  # a device that may still have access matters more than an error in tidying up
             revocation.require_complete()
         departure.require_stopped()
@@ -180,37 +208,33 @@ def _drop_node(project: Project, departure: Departure, name: str) -> None:
 
 
 def _tidy_up(
-    project: Project,
-    session: Session,
-    before: MeshFile,
-    expected: MeshFile | None,
-    guests: Collection[str],
-    cut_off: Sequence[str],
-    *,
-    is_final: bool,
-    yes: bool,
+    revocation: Revocation, before: MeshFile, expected: MeshFile | None, guests: Collection[str], *, yes: bool
 ) -> None:
-    """Take revoked guests out of the settings of the nodes that admitted them.
+    """Take revoked guests out of the file's groups, and out of the settings of the nodes that admitted them.
 
-    `is_final` means that the serving nodes have confirmed the revocation. Until then, the guests stay in the file's
-    groups, so that the command can be repeated.
+    `guests` are those that the file `before` had. After an interrupted run, the revocation has found further ones.
 
     The user has already agreed to the changes between the files `before` and `expected`. We ask again if the nodes
     would change in other ways too, or if `expected` is None, which means that the new file couldn't be predicted.
     """
+    project = revocation.project
+    outdated = revocation.guests.list_admitting_nodes()
+    found_names = {name for name in revocation.guests.list_names() if GUEST_NAME.fullmatch(name)}
+    names = sorted({*guests, *(name for name in found_names if not before.inventory.find_node(name))})
+
     with terminal.noting(_TIDY_UP_HINT):
-        if is_final:
-            project.edit(partial(Editor.drop_from_groups, names=guests))
-            for name in guests:
+        # Until the hubs have confirmed the revocation, the guests stay in their groups, so that it can be repeated.
+        if not revocation.guests_in_doubt:
+            project.edit(partial(Editor.drop_from_groups, names=names))
+            for name in names:
                 project.point_out_mentions(name)
 
-        rollout = Rollout.of_edit(project, session, before, project.read_trusted(), cut_off)
-        rollout.prepare()
-        is_agreed = expected is not None and rollout.is_limited_to(before, expected)
+        after = project.read_trusted()
+        rollout = Rollout.prepare_edit(project, revocation.session, before, after, revocation.cut_off, outdated)
+        is_agreed = expected is not None and rollout.plan.is_limited_to(before, expected)
         opened_nodes = rollout.confirm(may_open=(), yes=yes, is_agreed=is_agreed)
         rollout.carry_out(opened_nodes)
         rollout.show_members(on_stderr=False)
         rollout.require_match()
 
-    names = abbreviate_list(list(guests), 20)
-    terminal.show(f"No node admits {names} any more. Delete any rules that are now unused.")
+    terminal.show(f"No node admits {abbreviate_list(names, 20)} any more. Delete any rules that are now unused.")

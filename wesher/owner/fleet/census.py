@@ -11,7 +11,6 @@ from privhelper.owner import is_signed
 from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.statements import Statements
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry
-from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import (
     Facts,
     Member,
@@ -19,9 +18,8 @@ from wesher.common.rpc.protocol import (
 )
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
-from wesher.owner import terminal
 
-_BY_LIVENESS: Final = ("alive", "suspect", "failed", "absent", "left", "revoked")
+_LIVENESS_RANKS: Final = {"alive": 0, "suspect": 1, "failed": 2, "absent": 3, "left": 4, "revoked": 5}
 _HOST_NAME: Final = re.compile("[A-Za-z0-9._-]{1,64}")  # nothing that a shell would interpret
 
 
@@ -58,21 +56,18 @@ def chain_members(nodes: Iterable[Running]) -> Iterator[Member]:
 def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member]:
     """Return the members apart from the `known` names and the revoked ones, sorted by name. Where the nodes disagree
     about a member, the most alive view of it counts."""
+    known = set(known)
     most_alive: dict[str, Member] = {}
     for node in nodes:
         for member in list_members(node):
             name = member.name.raw
             if name in known:
                 continue
-            if name not in most_alive or _is_more_alive(member, most_alive[name]):
+            if name not in most_alive or _LIVENESS_RANKS[member.state] < _LIVENESS_RANKS[most_alive[name].state]:
                 most_alive[name] = member
 
     members = [most_alive[name] for name in sorted(most_alive)]
     return [member for member in members if member.state != "revoked"]
-
-
-def _is_more_alive(member: Member, other: Member) -> bool:
-    return _BY_LIVENESS.index(member.state) < _BY_LIVENESS.index(other.state)
 
 
 def list_unlisted(nodes: Iterable[Running], inventory: Inventory) -> list[Member]:
@@ -88,13 +83,6 @@ def describe_unlisted(members: Collection[Member]) -> str:
         f"the mesh file has no login for {names}; if your copy is up to date, add one with `wesher-owner add`, or "
         "write ssh = false in its section"
     )
-
-
-def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
-    """Raise CommandError if the file omits a node, because a check that skips one must not pass."""
-    unlisted = list_unlisted(nodes, inventory)
-    if unlisted:
-        raise CommandError(describe_unlisted(unlisted))
 
 
 def list_names(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
@@ -126,7 +114,7 @@ def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterat
     file's whole list."""
     if not inventory.owners:
         return
-    yield from _describe_missing_owners(nodes, inventory)
+    yield from describe_missing_owners(nodes, inventory)
     for owner in list_other_owners(nodes.values(), inventory):
         obeying = abbreviate_list([name for name, node in nodes.items() if owner.key in node.owners])
         yield (
@@ -135,7 +123,7 @@ def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterat
         )
 
 
-def _describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
+def describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
     for owner in inventory.owners:
         lacking = [name for name, node in nodes.items() if owner.key not in node.owners]
         if lacking:
@@ -143,31 +131,6 @@ def _describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory)
                 f"{owner} is in the mesh file, but is not an owner of {abbreviate_list(lacking)}, and may have been "
                 "removed; update your copy or, if they should be one, pass their key to `wesher-owner owners add`"
             )
-
-
-def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -> None:
-    """Raise CommandError unless the file's owners are fit to give to a new node.
-
-    An old checkout or a reverted commit needs no `trust`, and would bring back an owner who has left. So it is an error
-    if even one node lacks an owner of the file, since the others may have missed the removal. An owner that the file
-    lacks is only an error if all the nodes have them.
-    """
-    owned_nodes = {name: node for name, node in nodes.items() if node.owners}
-    other_owners = list_other_owners(owned_nodes.values(), inventory)
-    if list_unanimous_owners(other_owners, owned_nodes.values()):
-        differences = list(compare_owners(owned_nodes, inventory))
-    else:
-        differences = list(_describe_missing_owners(owned_nodes, inventory))
-    if differences:
-        raise CommandError(differences[0])
-
-
-def quote_unsigned(nodes: Mapping[str, Running]) -> None:
-    """Point out each node's `unsigned` setting, if it has one. That gives the rights of some names to anyone with the
-    cluster key, and the file has no say in it."""
-    for name, node in nodes.items():
-        if node.unsigned:
-            terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"])
 
 
 def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
@@ -208,7 +171,8 @@ def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = N
     """Return a sentence about the first node that doesn't see another one alive, or "" if all see each other. With
     `signers`, they must also see each other as approved by one of those."""
     for name, node in nodes.items():
-        seen_names = _list_seen_names(node, signers)
+        alive = [member for member in node.members if member.state == "alive"]
+        seen_names = {member.name.raw for member in alive if signers is None or member.signer in signers}
         for other in nodes:
             if other == name or other in seen_names:
                 continue
@@ -216,16 +180,6 @@ def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = N
                 return f"{name} cannot see {other}"
             return f"{name} cannot see {other} as an approved node"
     return ""
-
-
-def _list_seen_names(node: Running, signers: Collection[bytes] | None) -> set[str]:
-    """Return the names of the members that the node sees alive and, with `signers`, approved by one of those."""
-    names = set()
-    for member in node.members:
-        is_accepted = signers is None or member.signer in signers
-        if member.state == "alive" and is_accepted:
-            names.add(member.name.raw)
-    return names
 
 
 def pool_statements(nodes: Iterable[Running], owners: Sequence[bytes], net: Network) -> list[SignedStatement]:

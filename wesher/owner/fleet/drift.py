@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from wesher.common.config.changes import BY_VARIABLE, add_resets, list_differences
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts, Running
 from wesher.owner.fleet import census
-from wesher.owner.fleet.guests import read_settings_in_force
 
 
 def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
     """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
     wanted = select_changes(file, facts)
-    changes = list_differences(read_settings_in_force(facts), wanted)
+    changes = list_differences(facts.settings_in_force, wanted)
     return [change.option.name for change in changes]
+
+
+def predict_settings(file: MeshFile, facts: Facts) -> Settings:
+    """Return all the settings that the node has once the file is applied. Those that were set by hand stay, unless the
+    file overrides them."""
+    return facts.saved_settings | select_changes(file, facts)
 
 
 def select_changes(file: MeshFile, facts: Facts) -> dict[str, str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import islice
 from typing import Final
 
@@ -22,7 +23,7 @@ _MAX_ENTRIES: Final = 4 * MAX_GUESTS
 """A hostile node must not make our work, or the requests to the others, too large."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class GuestHistory:
     """The guests that are `known` to have been in the file, and the revocations.
 
@@ -43,22 +44,28 @@ class GuestHistory:
         addresses: dict[Address, str] = {}
 
         for node, report in facts.items():
-            for guest in report.known_guests[-_MAX_ENTRIES:]:
-                if GUEST_NAME.fullmatch(guest.name.raw):
-                    known[guest] = None
+            known.update(dict.fromkeys(report.known_guests[-_MAX_ENTRIES:]))
             for key in report.retired.keys:
                 keys.setdefault(key, node)
             for address in report.retired.addresses:
                 addresses.setdefault(address, node)
-        return cls(known=list(known), revoked_keys=keys, revoked_addresses=addresses, own_keys=own_keys)
+        valid = [guest for guest in known if GUEST_NAME.fullmatch(guest.name.raw)]
+        return cls(known=valid, revoked_keys=keys, revoked_addresses=addresses, own_keys=own_keys)
 
     def find_witness(self, entry: GuestEntry) -> str:
         """Return who says that the guest's key or address is revoked, or "" if nobody does."""
         return self.revoked_keys.get(entry.public_key) or self.revoked_addresses.get(entry.address, "")
 
+    @cached_property
+    def _holders_by_address(self) -> dict[Address, list[KnownGuest]]:
+        holders: dict[Address, list[KnownGuest]] = {}
+        for guest in self.known:
+            holders.setdefault(guest.address, []).append(guest)
+        return holders
+
     def find_holder(self, entry: GuestEntry) -> KnownGuest | None:
         """Return a guest with another key that has had this one's address, unless this one has had it too."""
-        holders = [guest for guest in self.known if guest.address == entry.address]
+        holders = self._holders_by_address.get(entry.address, [])
         if any(guest.public_key == entry.public_key for guest in holders):
             return None
         return holders[0] if holders else None

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from wesher.common import waiting
-from wesher.common.config.settings import Settings
 from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.common.output.messages import CommandError
@@ -414,12 +413,12 @@ def _probe_on_terminal(host: Host) -> process.Outcome:
         return host.probe(may_ask=True)
 
 
-def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
+def read_facts(host: Host, *, with_statements: bool = False, is_brief: bool = False) -> Facts:
     """Ask a node for its facts. Raises HostError if that fails, or if it goes by another name.
 
     A login that leads to another node must not get this one's settings or approval.
     """
-    request = GetFacts(with_statements=with_statements, sent_at=int(clock.wall()))
+    request = GetFacts(with_statements=with_statements, is_brief=is_brief, sent_at=int(clock.wall()))
     return check_name(host, host.ask(request, Facts))
 
 
@@ -449,7 +448,7 @@ def check_mesh(host: Host, facts: Facts, inventory: Inventory) -> None:
             f"run: wesher-owner add {host.name}"
         )
 
-    net = facts.running.net if facts.running else Settings(dict(facts.settings)).parse_if_valid("overlay-net")
+    net = facts.running.net if facts.running else facts.saved_settings.overlay_net
     if inventory.net is not None and net is not None and net != inventory.net:
         raise HostError(
             f"{host.login.unit}.service is in another mesh there, with the overlay net {net} instead of "

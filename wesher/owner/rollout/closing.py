@@ -1,85 +1,76 @@
 """Take access away on each node that root can reach, whatever is wrong with the others.
 
-This is what `apply` falls back on when it can't make its whole change, and `revoke` when a serving node doesn't answer.
-Each node gets only the part of its change that closes something (common/access/narrowing.py), and no node waits for
-another, or for its agent.
+This is what `apply` falls back on when it can't make its whole change, and `revoke` when a hub doesn't answer. Each
+node gets only the part of its change that closes something (changes/closing.py), and no node waits for another, or for
+its agent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
-from wesher.common.config.changes import BY_VARIABLE, list_changes
 from wesher.common.config.settings import Settings
-from wesher.common.policy.narrowing import leaves_open, narrow
 from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.changes.closing import Closure, plan_closure
 from wesher.owner.changes.lockout import LockoutGuard
+from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.remote.session import Session, check_mesh, read_roots_facts
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, InContainer
-from wesher.owner.views.effects import Update
+from wesher.owner.survey.review import UNREADABLE_SETTINGS
 
 _MAX_RESTARTS: Final = 8  # at a time
 
 
 @dataclass(eq=False)
 class Closing:
-    """Takes access away on several nodes: first call `plan`, and then `carry_out`. Given a node's facts,
-    `select_wanted` returns all the settings that it should have."""
+    """Takes access away on several nodes: first call `plan`, and then `carry_out`.
+
+    Given a node's facts, `select_wanted` returns all the settings that it should have.
+    """
 
     session: Session
     guard: LockoutGuard
-    select_wanted: Callable[[Facts], Mapping[str, str]]
-    updates: dict[str, Update] = field(default_factory=dict)
+    select_wanted: Callable[[Facts], Settings]
+    changes: dict[str, NodeChange] = field(default_factory=dict)
     still_open_nodes: list[str] = field(default_factory=list)  # those on which something remains open
 
     def plan(self, nodes: Iterable[Facts]) -> None:
-        """Fill `updates` with the changes that would take access away on each node, and `still_open_nodes` with the
-        nodes on which something would remain open. A node that can't make its change is also marked as failed in the
-        session."""
+        """Fill in `changes` and `still_open_nodes`. A node that can't make its change is set aside in the session."""
         for node in nodes:
+            name = node.name.raw
             try:
-                changes = self._narrow(node)
+                closure = self._plan_node(node)
             except HostError as error:
-                self._give_up(node.name.raw, error)
+                self._give_up(name, error)
                 continue
+            if closure.stays_open:
+                self.still_open_nodes.append(name)
+            if closure.change.changes:
+                self.changes[name] = closure.change
 
-            settings = dict(node.settings)
-            if self._stays_partly_open(node, settings | changes):
-                self.still_open_nodes.append(node.name.raw)
-            if changes:
-                self.updates[node.name.raw] = Update.of(settings, list_changes(settings, changes))
-
-        # Ask each node whether it accepts its update, and drop those that are refused. The user must not be offered
-        # what a node will refuse, such as a rule that cuts off an open connection.
-        _, refusals = self.session.try_each(self._ask_for_plan, self.updates)
+        # The user must not be offered what a node will refuse, such as a rule that cuts off an open connection.
+        _, refusals = self.session.try_each(self._ask_for_review, self.changes)
         for name, refusal in refusals.items():
-            del self.updates[name]
+            del self.changes[name]
             self._give_up(name, refusal)
-
-    def _stays_partly_open(self, node: Facts, narrowed: Mapping[str, str]) -> bool:
-        """Return whether the node still allows more than it should with the `narrowed` settings, or has to keep a guest
-        that one of our logins comes from."""
-        wanted = self.select_wanted(node)
-        if leaves_open(Settings(narrowed), Settings(wanted)):
-            return True
-        return self.guard.keep_guests(node, wanted) != wanted
 
     def carry_out(self) -> list[str]:
         """Make the planned changes, and return the nodes that have closed something."""
         activity = "taking access away"
-        terminal.announce(list(self.updates), activity)
+        terminal.announce(list(self.changes), activity)
 
         def close(host: Host) -> Done:
             with terminal.track(host.name, activity):
-                request, warnings = self._ask_for_plan(host)
+                request, warnings = self._ask_for_review(host)
                 terminal.quote(host.name, warnings)
                 return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
-        answers, failures = self.session.try_each(close, self.updates, limit=_MAX_RESTARTS)
+        answers, failures = self.session.try_each(close, self.changes, limit=_MAX_RESTARTS)
+
         closed = []
         for name, answer in answers.items():
             terminal.quote(name, answer.warnings)
@@ -95,41 +86,45 @@ class Closing:
         self.session.add_failure(name, error)
         self.still_open_nodes.append(name)
 
-    def _ask_for_plan(self, host: Host) -> tuple[Apply, Sequence[str]]:
+    def _ask_for_review(self, host: Host) -> tuple[Apply, Sequence[str]]:
         """Return the request that closes the node, and its warnings. Raises HostError if it refuses.
 
         The settings are read afresh, because older ones could reopen what a colleague has just closed.
         """
         node = read_roots_facts(host)
-        changes = self._narrow(node)
+        changes = {change.option.env_var: change.new for change in self._plan_node(node).change.changes}
         from_file = {variable: value for variable, value in node.settings if variable in node.from_file}
         values = tuple((from_file | changes).items())
         cut_off = tuple(self.guard.cut_off)
 
-        plan = host.ask(GetPlan(values=values, cut_off=cut_off), Plan, TEST_TIMEOUT_S)
-        return Apply(values=values, cut_off=cut_off, digest=plan.digest or ""), plan.warnings
+        review = host.ask(GetPlan(values=values, cut_off=cut_off), Plan, TEST_TIMEOUT_S)
+        return Apply(values=values, cut_off=cut_off, digest=review.digest or ""), review.warnings
 
-    def _narrow(self, node: Facts) -> dict[str, str]:
-        """Return the part of the node's change that takes access away. Raises HostError if that would cut off one of
-        our logins, if the node runs in containers or isn't in the mesh, or if its settings can't be read."""
-        if self.guard.inventory.owners:
-            check_mesh(self.session.hosts[node.name.raw], node, self.guard.inventory)
+    def _plan_node(self, node: Facts) -> Closure:
+        """Return how the node takes access away. Raises HostError if that would cut off one of our logins, if the node
+        runs in containers or isn't in the mesh, or if its settings can't be read."""
+        fleet = self.guard.fleet
+        name = node.name.raw
+        if fleet.inventory.owners:
+            check_mesh(self.session.hosts[name], node, fleet.inventory)
 
-        present = {variable: value for variable, value in node.settings if variable in BY_VARIABLE}
+        # Facts that only root has given lack the rules in force, which count if the saved ones are invalid.
+        surveyed = fleet.facts.get(name)
+        if node.running is None and surveyed is not None and node.saved_settings.is_invalid("allow"):
+            node = replace(node, running=surveyed.running)
         try:
-            wanted = self.guard.keep_guests(node, self.select_wanted(node))
-            changes = narrow(Settings(present), Settings(wanted))
-            if changes:
-                self.guard.check_settings(node, present | changes, node.guests)  # raises if a login is cut off
+            closure = plan_closure(node, self.select_wanted(node), self.guard)
         except ValueError:
-            raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
+            raise HostError(UNREADABLE_SETTINGS) from None
 
-        if changes and node.is_container:
-            variables = " ".join(f"{variable}={value}" for variable, value in changes.items())
+        if closure.lockout:
+            raise HostError(str(closure.lockout))
+        if closure.change.changes and node.is_container:
+            variables = " ".join(f"{change.option.env_var}={change.new}" for change in closure.change.changes)
             raise InContainer(
                 f"it runs in containers; to take access away, recreate both of wesher's with: {variables}"
             )
-        return changes
+        return closure
 
 
 def describe_outcome(closed: Sequence[str], left: Sequence[str]) -> str:

@@ -13,6 +13,8 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.common.config.options import describe_value
+from wesher.common.config.settings import Settings
+from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
@@ -20,20 +22,25 @@ from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.hubs import list_drift
+from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, write_logins
 from wesher.owner.remote.bypass import suggest_login_through_mesh
 from wesher.owner.remote.session import Session, read_running, require_running, retry
 from wesher.owner.remote.ssh import Host, HostError
-from wesher.owner.rollout.exits import close_new_addresses
-from wesher.owner.rollout.hubs import NEW_CONFIG_HINT
+from wesher.owner.rollout.guests import close_new_addresses
 from wesher.owner.rollout.joining import Joining
+from wesher.owner.rollout.lost_logins import confirm_lost_logins
+from wesher.owner.rollout.opening import confirm_opening, confirm_opening_to_guests
 from wesher.owner.rollout.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
 from wesher.owner.rollout.signing import Signing
 from wesher.owner.rollout.tunnels import read_tunnels
 from wesher.owner.survey.hosts import GOSSIP_TIMEOUT_S
+from wesher.owner.survey.requirements import require_current_owners
 from wesher.owner.survey.tokens import Inviter
 from wesher.owner.views import effects, firewalls
+from wesher.owner.views.members import quote_unsigned
+from wesher.owner.views.plan import NEW_CONFIG_HINT
 from wesher.owner.views.reach import describe_reach
 
 _MAX_INSTALLATIONS: Final = 4  # at a time
@@ -106,7 +113,7 @@ class Enrolment:
         mesh_nodes = census.list_running(mesh_facts)
         new_hosts = [name for name in self.hosts if name not in mesh_facts]
 
-        census.require_current_owners(mesh_nodes, inventory)
+        require_current_owners(mesh_nodes, inventory)
         if not self.founder:
             signing.check_is_obeyed(mesh_nodes.values())
 
@@ -164,7 +171,7 @@ class Enrolment:
     ) -> bool:
         """If the file has settings for the new hosts, show them with the `reach` table, and ask the user. Return
         whether it has any. Raises CommandError unless the user agrees. No node's text is among what is shown."""
-        updates = {name: effects.Update.between({}, self.file.select(name)) for name in new_hosts}
+        updates = {name: NodeChange.between(Settings(), self.file.select(name)) for name in new_hosts}
         if not any(update.changes for update in updates.values()):
             return False
 
@@ -179,9 +186,9 @@ class Enrolment:
         but no rules. Raises CommandError unless they want those hosts wide open."""
         hosts_without_rules = [name for name in new_hosts if self.file.overlooks(name)]
         problem = "the file has access rules, but none for"  # the names follow
-        effects.confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
+        confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
         if self.file.inventory.guests and not self.file.has_rules:
-            effects.confirm_opening_to_guests(list(new_hosts), self.choices.may_open, yes=self.choices.yes)
+            confirm_opening_to_guests(list(new_hosts), self.choices.may_open, yes=self.choices.yes)
 
     def _install(self, nodes: Collection[str]) -> None:
         """Install wesher where it is missing: from the release or else from one of the `nodes` (--installer-from)."""
@@ -204,7 +211,7 @@ class Enrolment:
         request = GetFacts(net=self.file.inventory.net)
         facts = self.session.each("reading its firewall", lambda host: host.ask(request, Facts), self.hosts)
         self.session.require(self.hosts, "nothing was signed")
-        firewalls.confirm_lost_logins(self.file, self.session.hosts, {**mesh_facts, **facts}, new_hosts)
+        confirm_lost_logins(self.file, self.session.hosts, {**mesh_facts, **facts}, new_hosts)
 
     def _start_and_join(self, joining: Joining, new_hosts: Collection[str], nodes: Mapping[str, Running]) -> None:
         """Start the mesh on the founder, if there is one, and have the other new hosts join it."""
@@ -246,7 +253,7 @@ class Enrolment:
         if not node.allow:
             message += f"; it has no access rules, so {effects.WIDE_OPEN} of it"
         terminal.show(message)
-        census.quote_unsigned({name: node})
+        quote_unsigned({name: node})
 
         guests = list(self.file.inventory.list_guests_of(name))
         is_rebuilt_hub = bool(guests) and facts.guest_interface is None
@@ -257,7 +264,7 @@ class Enrolment:
                 f"{name} serves its guests again once you run `wesher-owner apply`, but with a new key, so the "
                 f"configuration on {abbreviate_list(guests)} must then be edited; {NEW_CONFIG_HINT}"
             )
-        elif list_drift(self.file, facts):
+        elif list_drift(self.file, facts, clock.wall()):
             terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
 
     def _explain_bypasses(self, addresses: Mapping[str, Address]) -> None:

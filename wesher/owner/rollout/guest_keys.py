@@ -16,7 +16,6 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetGuestKey, GuestKey
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import HostError
@@ -38,14 +37,6 @@ class GuestKeys:
 
     def is_held(self, public_key: bytes) -> bool:
         return public_key in self._private_keys
-
-    def can_obtain(self, public_key: bytes, facts: Mapping[str, Facts]) -> bool:
-        """Return whether `obtain` has anywhere to get this key from."""
-        if public_key in self._private_keys:
-            return True
-        if self.copies is None:  # the user isn't an owner
-            return False
-        return self.copies.has(public_key) or bool(_list_holders(public_key, facts))
 
     def obtain(self, public_key: bytes, facts: Mapping[str, Facts]) -> bytes:
         """Return the private half of a guest-key: from memory, or else from this computer's copy, or else from a node.
@@ -91,10 +82,12 @@ class GuestKeys:
         """
         if self.copies is None:  # the user isn't an owner
             return
-        for name in _list_uncopied(self.copies, inventory):
-            public_key = inventory.guest_nets[name].key
+        for name, served in inventory.guest_nets.items():
+            public_key = served.key
             sources = {name: facts[name]} if name in facts else {}
-            if public_key is None or not self.can_obtain(public_key, sources):
+            if public_key is None or self.copies.has(public_key):
+                continue
+            if public_key not in self._private_keys and not _list_holders(public_key, sources):
                 continue
 
             try:
@@ -106,23 +99,6 @@ class GuestKeys:
                 terminal.warn(f"you have no copy of the guest-key of {name} yet: {error}")
 
 
-def list_missing_copies(key: OwnerKey, inventory: Inventory, facts: Mapping[str, Facts]) -> Iterator[str]:
-    """Yield a warning for each serving node that the user couldn't replace without editing its devices."""
-    for name, served in inventory.guest_nets.items():
-        interface = facts[name].guest_interface if name in facts else None
-        if served.key is None and interface is not None and inventory.list_guests_of(name):
-            yield (
-                f"the file lacks the key of {name}'s guests, so losing {name} would mean editing every device; add "
-                f'guest-key = "{encode_key(interface.public_key)}" to its section, and run `trust` and `apply`'
-            )
-
-    copies = KeyCopies.find(key, inventory)
-    if copies is None:
-        return
-    for name in _list_uncopied(copies, inventory):
-        yield f"you have no copy of the guest-key of {name}, so you couldn't replace that node; run: wesher-owner apply"
-
-
 def recommend_new_key(inventory: Inventory, names: Collection[str], holder: str) -> Iterator[str]:
     """Yield the advice for each of these nodes that serves guests, now that a `holder` of its key is locked out."""
     for name in names:
@@ -131,11 +107,6 @@ def recommend_new_key(inventory: Inventory, names: Collection[str], holder: str)
                 f"{holder} may have the key by which the guests know {name}, and could pose as that node. To replace "
                 f"it, which means editing each device, run: wesher-owner guest new-key {name}"
             )
-
-
-def _list_uncopied(copies: KeyCopies, inventory: Inventory) -> list[str]:
-    """Return the serving nodes whose guest-key has no copy."""
-    return [name for name, served in inventory.guest_nets.items() if served.key and not copies.has(served.key)]
 
 
 def _list_holders(public_key: bytes, facts: Mapping[str, Facts]) -> list[str]:

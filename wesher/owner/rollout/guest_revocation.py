@@ -13,18 +13,19 @@ from functools import partial
 
 from privhelper.addressing import Address, Network
 from wesher.common.admission.encoding import encode_key
-from wesher.common.config.changes import SETTABLE
-from wesher.common.config.guests import MAX_GUESTS, select_guest_nets
-from wesher.common.config.options import describe_value
-from wesher.common.config.settings import Settings
+from wesher.common.config.guests import MAX_GUESTS
+from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, matches
-from wesher.common.mesh_file.parser import GUESTS
+from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Done, Facts, Guest, RetireGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.changes.closing import leave_out_guests
 from wesher.owner.changes.lockout import LockoutGuard
 from wesher.owner.fleet import census
+from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guest_history import GuestHistory
 from wesher.owner.fleet.guests import ServedGuest, to_guest
 from wesher.owner.local.editor import Editor
@@ -32,6 +33,7 @@ from wesher.owner.local.project import Project
 from wesher.owner.remote.session import Session, check_mesh
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 from wesher.owner.rollout.closing import Closing, describe_outcome
+from wesher.owner.survey.survey import add_paths
 
 
 def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
@@ -193,12 +195,20 @@ class GuestRevocation:
         self._drop_sections(shared.keys)
         return unconfirmed
 
-    def _list_names(self) -> set[str]:
+    def list_admitting_nodes(self) -> dict[str, set[str]]:
+        """Return the nodes whose settings had any of the guests before the revocation, each with their names."""
+        names = self.list_names()
+        admitted_names = {
+            node: Policy.of(facts.saved_settings).guest_names & names for node, facts in self.facts.items()
+        }
+        return {node: set(names) for node, names in admitted_names.items() if names}
+
+    def list_names(self) -> set[str]:
         return {served.guest.name.raw for served in self.guests}
 
     def _drop_sections(self, revoked_keys: Collection[bytes]) -> None:
         """Delete the guests from the mesh file, along with any that has one of their keys under another name."""
-        names = self._list_names()
+        names = self.list_names()
         names.update(name for name, entry in self.inventory.guests.items() if entry.public_key in revoked_keys)
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             self.project.edit(partial(Editor.drop_guests, names=names))
@@ -227,7 +237,7 @@ class GuestRevocation:
         """Return the guests' keys, without those that a node merely reports outside its own network. Otherwise, any
         node could have any key revoked."""
         hearsay = {served for served in _list_served(self.facts) if not _is_in_own_net(served, self.inventory)}
-        former_guests = _list_former(self.inventory, self.facts, self._list_names())
+        former_guests = _list_former(self.inventory, self.facts, self.list_names())
         recorded_keys = {guest.public_key for _, guest in former_guests}
 
         keys = set()
@@ -245,7 +255,7 @@ class GuestRevocation:
             if served.guest.address and _is_in_own_net(served, self.inventory):
                 addresses.add(served.guest.address)
 
-        revoked_names = self._list_names()
+        revoked_names = self.list_names()
         for guest in _list_present(self.inventory, self.facts):
             is_staying = guest.name.raw not in revoked_names and guest.public_key not in revoked_keys
             if guest.address and is_staying:
@@ -341,30 +351,19 @@ class GuestRevocation:
 
     def _stop_admitting(self, addresses: Collection[Address], cut_off: Collection[str]) -> None:
         """Take the guests out of the settings of the nodes that answer."""
-        guard = LockoutGuard.observe(self.session, self.inventory, self.facts, cut_off)
-        closing = Closing(self.session, guard, partial(_leave_out, names=self._list_names(), addresses=addresses))
+        session = self.session
+        fleet = add_paths(
+            session, Fleet(file=MeshFile(self.inventory, sections=()), now=clock.wall(), facts=self.facts)
+        )
+        names = self.list_names()
+        closing = Closing(
+            session, LockoutGuard(fleet, cut_off), lambda node: leave_out_guests(node.saved_settings, names, addresses)
+        )
         closing.plan(self.facts.values())
         closed = closing.carry_out()
 
-        filtering = [name for name in closed if closing.updates[name].new.rules]
+        filtering = [name for name in closed if closing.changes[name].after.is_filtering]
         terminal.say(*describe_outcome(filtering, closing.still_open_nodes).splitlines())
-
-
-def _leave_out(node: Facts, names: Collection[str], addresses: Collection[Address]) -> dict[str, str]:
-    """Return the node's settings without these guests, and without the route to a network that loses its last one."""
-    settings = Settings(dict(node.settings))
-    admitted = settings.parse("guests") or ()
-    remaining = tuple(guest for guest in admitted if guest.name not in names and guest.address not in addresses)
-
-    accepted = []
-    for route in settings.parse("accept-routes") or ():
-        had_guests = select_guest_nets([route.network], admitted)
-        still_has_guests = select_guest_nets([route.network], remaining)
-        if still_has_guests or not had_guests:
-            accepted.append(route)
-
-    routes_variable = SETTABLE["accept-routes"].env_var
-    return {**settings.variables, GUESTS: describe_value(remaining), routes_variable: describe_value(tuple(accepted))}
 
 
 def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:

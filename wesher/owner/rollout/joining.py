@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from privhelper.addressing import Address, is_derived
 from wesher.common.admission.token import Invitation, encode_token
 from wesher.common.config.options import describe_value
-from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Join, Refusal, Running
@@ -117,7 +116,7 @@ class Joining:
             "WESHER_OVERLAY_NET": str(net),
             "WESHER_ADDRESS": "" if is_derived(net, name.encode(), address) else str(address),
         }
-        admits_any_unapproved_node = Settings(dict(facts.settings)).get_explicit("unsigned") == "all"
+        admits_any_unapproved_node = facts.saved_settings.get_explicit("unsigned") == "all"
         if admits_any_unapproved_node:
             identity["WESHER_UNSIGNED"] = ""
         if facts.name.raw != name:
@@ -142,7 +141,7 @@ class Joining:
         node = require_running(facts)
 
         owners = describe_value(inventory.owner_keys)
-        are_owners_configured = Settings(dict(facts.settings)).get_explicit("owner") == owners
+        are_owners_configured = facts.saved_settings.get_explicit("owner") == owners
         if are_owners_configured and not node.owners:  # it was started by hand, so nothing has restarted it
             raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
 

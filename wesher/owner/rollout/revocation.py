@@ -16,15 +16,6 @@ from wesher.common.rpc.protocol import Facts, GetFacts
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.targets import (
-    Targets,
-    describe_shared_keys,
-    is_key,
-    list_locked_out,
-    list_other_keys,
-    look_up_device,
-    require_keys,
-)
 from wesher.owner.fleet import census
 from wesher.owner.fleet.guests import ServedGuest, list_served
 from wesher.owner.local.project import Project, list_logins
@@ -41,8 +32,17 @@ from wesher.owner.rollout.outage import (
 )
 from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
 from wesher.owner.rollout.suspects import list_suspects
+from wesher.owner.rollout.targets import (
+    Targets,
+    describe_shared_keys,
+    is_key,
+    list_locked_out,
+    list_other_keys,
+    look_up_device,
+    require_keys,
+)
 from wesher.owner.signing.record import OwnerRecord
-from wesher.owner.survey.members import list_ignoring
+from wesher.owner.survey.inquiry import list_ignoring
 
 _NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"
 

@@ -13,10 +13,11 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.fleet.census import find_gap, quote_unsigned
+from wesher.owner.fleet.census import find_gap
 from wesher.owner.remote.session import Session, read_running, retry
 from wesher.owner.remote.ssh import Host, InContainer
 from wesher.owner.survey.hosts import GOSSIP_TIMEOUT_S, START_TIMEOUT_S
+from wesher.owner.views.members import quote_unsigned
 
 
 def change_each(session: Session, activity: str, words: Mapping[str, Sequence[str]]) -> None:

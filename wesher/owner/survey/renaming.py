@@ -78,7 +78,7 @@ def _describe_losses(other_nodes: Mapping[str, Running], old: str, new: str) -> 
     """Yield a note for all that the rules in force open only to the old name, and one on the routes that need it."""
     routed_nodes = []
     for name, node in other_nodes.items():
-        policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes}))
+        policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes or ""}))
         for target in policy.list_targets(FromNode(old)):
             if not policy.allows(FromNode(new), target):
                 yield f"{new} loses {target} on {name}."

@@ -14,11 +14,11 @@ from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Invite, Running, Token
-from wesher.owner.fleet import census
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError, TooOld
 from wesher.owner.signing.record import OwnerRecord
+from wesher.owner.survey.requirements import require_current_owners
 
 _MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much of the end of a node's output
 
@@ -37,7 +37,7 @@ class Inviter:
         The node may be hostile, so the fields of its answer that the owner decides are overwritten.
         """
         inventory = file.inventory
-        census.require_current_owners(nodes, inventory)
+        require_current_owners(nodes, inventory)
         record = key.read_record(inventory.net) if inventory.net else OwnerRecord()
 
         def ask(host: Host) -> Invitation:

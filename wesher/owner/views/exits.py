@@ -98,7 +98,8 @@ class ExitView:
             exit_filter = self._get_filter(hub)
             former = dict.fromkeys(entry.address for entry in exit_filter.entries if entry.node not in inventory.nodes)
             if former:
-                places = abbreviate_list([exit_filter.describe(address) for address in former])
+                descriptions = exit_filter.describe_addresses()
+                places = abbreviate_list([descriptions[address] for address in former])
                 yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
 
     def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:

@@ -1,19 +1,25 @@
-"""The guests in `status`: those in the file, and any others that a node serves."""
+"""The guests in `status` and `plan`: those in the file, and any others that a node serves."""
 
 from __future__ import annotations
 
+import re
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
+from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
-from wesher.common.config.expiry import format_expiry
-from wesher.common.mesh_file.inventory import Inventory, matches
-from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.rpc.protocol import Facts, Guest
-from wesher.common.wording.text import Colour, Span, format_duration
-from wesher.owner.changes.hubs import ServingPlan
+import tomlkit
 
-HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE", "EXPIRES")
+from wesher.common.admission.encoding import encode_key
+from wesher.common.config.expiry import format_expiry
+from wesher.common.config.patterns import PatternIndex
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.wording.text import Colour, Span, abbreviate_list, format_duration
+from wesher.owner import terminal
+from wesher.owner.changes.hubs import HubChange
+from wesher.owner.fleet.fleet import Fleet
+
+GUEST_HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE", "EXPIRES")
 
 
 class GuestReport(NamedTuple):
@@ -56,72 +62,92 @@ def describe_absence(link_age_s: int) -> str:
     return time.strftime("not seen since %Y-%m-%d %H:%M UTC", since)
 
 
-def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[GuestReport]:
-    """Return the guests that match the `patterns`, or whose serving nodes do, sorted by name."""
-    retired_keys: set[bytes] = set()
-    for node in facts.values():
-        retired_keys.update(node.retired.keys)
+def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestReport]:
+    """Return the guests that match the `patterns`, or whose hubs do, sorted by name."""
+    inventory = fleet.inventory
+    retired_keys = {key for node in fleet.facts.values() for key in node.retired.keys}
 
-    reports: list[GuestReport] = []
-    for node in facts.values():
-        reports += _list_served(ServingPlan.of(file, node), retired_keys)
-    reports += _list_unserved(file.inventory, facts, reports)
+    reports = []
+    for hub, facts in fleet.facts.items():
+        changing_names = {change.guest for change in HubChange.of(fleet.file, facts, fleet.now).list_changes()}
+        is_changing_for_all = "" in changing_names  # a change that names no guest concerns all of them
+        for guest in facts.guests:
+            if guest.public_key in retired_keys:
+                verdict = "revoked"
+            elif not guest.is_from_file:
+                verdict = "added by hand"
+            elif guest.name.raw not in inventory.guests:
+                verdict = "not in the file"
+            elif is_changing_for_all or guest.name.raw in changing_names:
+                verdict = "differs"
+            else:
+                verdict = "matches"
+            report = GuestReport(
+                name=str(guest.name),
+                via=hub,
+                address=None if guest.address is None else str(guest.address),
+                last_handshake_s=guest.last_handshake_s,
+                file=verdict,
+                not_seen_s=facts.guest_link_age_s if guest.last_handshake_s is None else None,
+                expires=None if guest.expires_at is None else format_expiry(guest.expires_at),
+                expired=guest.is_expired,
+            )
+            reports.append(report)
 
-    revoked_names = {name for name, entry in file.inventory.guests.items() if entry.public_key in retired_keys}
+    served = {(report.name, report.via) for report in reports}
+    for name, entry in inventory.guests.items():
+        if (name, entry.via) not in served:
+            verdict = "not applied" if entry.via in fleet.facts else "unknown"
+            reports.append(GuestReport(name, entry.via, str(entry.address), last_handshake_s=None, file=verdict))
+
+    revoked_names = {name for name, entry in inventory.guests.items() if entry.public_key in retired_keys}
+    index = PatternIndex([(patterns, True)])
     selected = []
     for report in reports:
-        if not matches(patterns, report.name) and not matches(patterns, report.via):
-            continue
-        if report.name in revoked_names:
-            selected.append(report._replace(file="revoked"))
-        else:
-            selected.append(report)
+        if index.find(report.name) or index.find(report.via):
+            selected.append(report._replace(file="revoked") if report.name in revoked_names else report)
     return sorted(selected, key=lambda report: report.name)
 
 
-def _list_served(plan: ServingPlan, retired_keys: Collection[bytes]) -> Iterator[GuestReport]:
-    """Yield a report for each guest that one node serves."""
-    changing_names = {change.guest for change in plan.list_changes()}
-    is_changing_for_all = "" in changing_names  # a change that names no guest concerns all of them
-
-    for guest in plan.facts.guests:
-        if guest.public_key in retired_keys:
-            verdict = "revoked"
-        elif not guest.is_from_file:
-            verdict = "added by hand"
-        elif guest.name.raw not in plan.inventory.guests:
-            verdict = "not in the file"
-        elif is_changing_for_all or guest.name.raw in changing_names:
-            verdict = "differs"
-        else:
-            verdict = "matches"
-        yield _report_served(guest, plan.facts, verdict)
+def list_missing_copies(fleet: Fleet) -> Iterator[str]:
+    """Yield a warning for each hub that the user couldn't replace without editing its devices."""
+    for name, served in fleet.inventory.guest_nets.items():
+        interface = fleet.facts[name].guest_interface if name in fleet.facts else None
+        if served.key is None and interface is not None and fleet.inventory.list_guests_of(name):
+            yield (
+                f"the file lacks the key of {name}'s guests, so losing {name} would mean editing every device; add "
+                f'guest-key = "{encode_key(interface.public_key)}" to its section, and run `trust` and `apply`'
+            )
+        if served.key and fleet.own.is_owner and served.key not in fleet.own.guest_keys:
+            yield (
+                f"you have no copy of the guest-key of {name}, so you couldn't replace that node; run: wesher-owner "
+                "apply"
+            )
 
 
-def _report_served(guest: Guest, node: Facts, verdict: str) -> GuestReport:
-    address = None if guest.address is None else str(guest.address)
-    not_seen_s = node.guest_link_age_s if guest.last_handshake_s is None else None
-    expires = None if guest.expires_at is None else format_expiry(guest.expires_at)
-    return GuestReport(
-        name=str(guest.name),
-        via=node.name.raw,
-        address=address,
-        last_handshake_s=guest.last_handshake_s,
-        file=verdict,
-        not_seen_s=not_seen_s,
-        expires=expires,
-        expired=guest.is_expired,
+def describe_adoption(hub: HubChange) -> list[terminal.Shown]:
+    """Return an explanation of a hub's guests that were added by hand, and the lines that put them into the file."""
+    explanation = (
+        f"{hub.node} has guests that were added by hand, and so have all its rights: "
+        f"{abbreviate_list([guest.name for guest in hub.unlisted])}. Remove each with `wesher-owner revoke NAME`, or "
+        "adopt it by adding this to the file, along with rules that name it:"
     )
 
+    lines = []
+    interface = hub.facts.guest_interface
+    if interface and hub.wanted.net != interface.net:
+        lines += [
+            "",
+            f"# in the section [{hub.node}], with the HOST that the devices connect to",
+            f'guest-net = "{interface.net}"',
+            f'guest-endpoint = "HOST:{interface.port}"',
+            f'guest-key = "{encode_key(interface.public_key)}"',
+        ]
 
-def _list_unserved(
-    inventory: Inventory, facts: Mapping[str, Facts], served_reports: Collection[GuestReport]
-) -> list[GuestReport]:
-    """Return a report for each guest in the file that its node isn't known to serve."""
-    served = {(report.name, report.via) for report in served_reports}
-    reports = []
-    for name, entry in inventory.guests.items():
-        if (name, entry.via) not in served:
-            verdict = "not applied" if entry.via in facts else "unknown"
-            reports.append(GuestReport(name, entry.via, str(entry.address), last_handshake_s=None, file=verdict))
-    return reports
+    for guest in hub.unlisted:
+        if guest.public_key and isinstance(guest.address, IPv4Address):
+            entry = GuestEntry(hub.node, guest.public_key, guest.address, guest.has_names, guest.has_exit)
+            # The node has supplied the name, which may not be valid in the file.
+            name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())[:32].lstrip(".-") or "guest"
+            lines += ["", *tomlkit.dumps({name: entry.to_section()}).splitlines()]
+    return [explanation, terminal.Verbatim([f"    {line}" for line in (*lines, "")])]

@@ -13,19 +13,18 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from privhelper.options import AccessRule
-from wesher.common.access.policy import describe_target
-from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.grants import Target
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet import census
 from wesher.owner.fleet.census import list_tokens
-from wesher.owner.fleet.guests import drop_guest_nets, read_settings_in_force
-from wesher.owner.views.effects import Exposure
+from wesher.owner.fleet.drift import predict_settings
+from wesher.owner.fleet.guests import drop_guest_nets
 
 _MAX_UNLISTED_NAMES: Final = 20  # in one cell, besides those of the file's nodes; a node can invent any number
 
@@ -153,15 +152,16 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
     """Yield the rights that the destination grants now, and those that it will after a restart or the next `apply`."""
     inventory = file.inventory
     facts = destination.facts
-    file_settings = file.select(destination.name)
-    in_file = _read_rights(file_settings, destination.advertised, inventory)
+    in_file = _read_rights(file.select(destination.name), destination.advertised, inventory)
 
     if facts is None:  # we can only go by the file
         in_force = in_file
         upcoming = in_file
     else:
-        in_force = _read_rights(read_settings_in_force(facts), advertised=(), inventory=inventory)
-        upcoming = _read_upcoming_rights(facts, file_settings, inventory)
+        in_force = _read_rights(facts.settings_in_force, (), inventory)
+        after_restart = _read_rights(facts.saved_settings, (), inventory)
+        after_apply = _read_rights(predict_settings(file, facts), (), inventory)
+        upcoming = after_restart | after_apply
 
     all_rights = in_force | upcoming
     for right, names in all_rights.items():
@@ -175,54 +175,25 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
         yield Row(right, groups, deviation, is_in_file=right in in_file)
 
 
-def _read_upcoming_rights(facts: Facts, file_settings: Settings, inventory: Inventory) -> Rights:
-    """Return the rights that a node will grant after a restart, together with those after the next `apply`."""
-    saved_settings = dict(facts.settings)
+def _read_rights(settings: Settings, advertised: Sequence[Network], inventory: Inventory) -> Rights:
+    """Return what these settings grant to other nodes: first ports, and then the right to be a gateway."""
+    policy = Policy.of(settings)
+    subnets = tuple(drop_guest_nets(dict.fromkeys((*policy.subnets, *advertised)), inventory))
 
-    # `apply` first resets whatever an earlier version of the file has set, and then adds the file's present settings.
-    resets = dict.fromkeys(facts.from_file, "")
-    applied_settings = Settings(saved_settings) | resets | file_settings
-
-    after_restart = _read_rights(saved_settings, advertised=(), inventory=inventory)
-    after_apply = _read_rights(applied_settings, advertised=(), inventory=inventory)
-    return after_restart | after_apply
-
-
-def _read_rights(settings: Mapping[str, str], advertised: Sequence[Network], inventory: Inventory) -> Rights:
-    """Return what these settings grant to other nodes. Invalid rules grant nothing, since wesher won't start."""
-    try:
-        exposure = Exposure.read(settings)
-    except ValueError:
-        return {}
-    unique_subnets = dict.fromkeys((*exposure.subnets, *advertised))
-    subnets = tuple(drop_guest_nets(unique_subnets, inventory))
-    return _read_port_rights(exposure, subnets) | _read_gateway_rights(settings)
-
-
-def _read_port_rights(exposure: Exposure, subnets: tuple[Network, ...]) -> Rights:
-    """Return the ports that a node opens to other nodes. A rule without a destination covers its `subnets` too."""
     rights: Rights = {}
-    if not exposure.rules:
-        everything = describe_target(AccessRule("*"))
-        rights[Right(None, everything, subnets)] = ()
+    if not policy.is_filtering:
+        rights[Right(None, str(Target()), subnets)] = ()
+    else:
+        for grant in policy.node_grants:
+            covered_subnets = () if grant.target.destination else subnets
+            for pattern in grant.names:
+                rights[Right(pattern, str(grant.target), covered_subnets)] = grant.names
 
-    for rule in leave_out_guests(exposure.rules, exposure.guests):
-        covered_subnets = () if rule.destination else subnets
-        for pattern in rule.names:
-            if pattern:
-                rights[Right(pattern, describe_target(rule), covered_subnets)] = rule.names
-    return rights
-
-
-def _read_gateway_rights(settings: Mapping[str, str]) -> Rights:
-    """Return whom a node accepts as a gateway, for each subnet in its accept-routes."""
-    rights: Rights = {}
-    for accepted in Settings(settings).parse_if_valid("accept-routes") or ():
-        subnet = str(accepted.network)
-        if not accepted.gateways:
-            rights[Right(None, subnet, is_gateway=True)] = ()
-        for gateway in accepted.gateways:
-            rights[Right(gateway, subnet, is_gateway=True)] = ()
+    for route in policy.accepted:
+        if not route.gateways:
+            rights[Right(None, str(route.network), is_gateway=True)] = ()
+        for gateway in route.gateways:
+            rights[Right(gateway, str(route.network), is_gateway=True)] = ()
     return rights
 
 

@@ -33,7 +33,7 @@ from tests.unit.owner.model.nodes import LIES, Node, Trouble
 from wesher.admin.settings.clients import Client
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.host import clock
-from wesher.owner.commands.guests import adding, new_key
+from wesher.owner.commands import guest_add, guest_new_key
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.process import Outcome
@@ -122,8 +122,8 @@ class Team:
         monkeypatch.setattr(ssh, "exchange", self._exchange)
         monkeypatch.setattr(connection, "exchange", self._exchange)
         monkeypatch.setattr(session, "ThreadPoolExecutor", _InOrder)
-        monkeypatch.setattr(adding, "secrets", SimpleNamespace(choice=min))
-        monkeypatch.setattr(new_key, "secrets", SimpleNamespace(token_bytes=self._make_key))
+        monkeypatch.setattr(guest_add, "secrets", SimpleNamespace(choice=min))
+        monkeypatch.setattr(guest_new_key, "secrets", SimpleNamespace(token_bytes=self._make_key))
 
     def _make_key(self, _size: int) -> bytes:
         self.world.guests_added += 1

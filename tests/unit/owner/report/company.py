@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from dataclasses import replace
 from ipaddress import ip_network
 from itertools import cycle
@@ -13,8 +14,8 @@ from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, Health, Member, Route, Running
 from wesher.common.wording.text import Name
-from wesher.owner.commands.status import NodeReport, Survey
-from wesher.owner.survey.members import Finding, MemberCheck, Verdict
+from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.members import MemberState, Verdict
 from wesher.owner.views.report.page import render
 
 NET: Final = ip_network("10.70.0.0/16")
@@ -34,6 +35,8 @@ owners = ["{OWNER.line}"]
 "web*".allow = ["@staff+@admins+hub*:443", "ci*:22"]
 "git*".allow = ["*:22+443"]
 "office*".allow = ["@staff:192.168.7.20:445+631"]
+"anna*".accept-routes = ["{OFFICE}"]
+"laptop-*".accept-routes = ["{OFFICE}"]
 "office*".routes = ["{OFFICE}"]
 hub1.accept-routes = ["{OFFICE}"]
 hub1.guest-net = "172.27.80.0/22"
@@ -116,6 +119,7 @@ def _describe_member(viewer: str, name: str, number: int) -> Member:
         address=NET[number],
         version="1.0.0-1",
         signer=OWNER.key,
+        token=Name("worker-*") if name.startswith("worker-") else None,
         is_hidden=name.startswith(_HIDDEN),
         path="relayed" if is_relayed else "direct",
         path_reason=path_reason,
@@ -123,7 +127,7 @@ def _describe_member(viewer: str, name: str, number: int) -> Member:
     )
 
 
-def make_survey(size: int) -> Survey:
+def make_fleet(size: int) -> Fleet:
     """From 13 nodes on, one is down, and a tunnel and a subnet are broken."""
     names = list_names(size)
     file = parse_mesh_file(write_file(names, ("worker-",)).encode())
@@ -134,14 +138,17 @@ def make_survey(size: int) -> Survey:
         health["db2"] = Health(problems=("no response through the tunnel",), subjects=(other,), broken=other)
         health["office2"] = replace(health["office2"], problems=(f"{OFFICE}: no response from {OFFICE[1]}",))
 
-    reports = []
-    for name in file.inventory.nodes:
-        problems = health[name].problems if name in health else ()
-        reports.append(NodeReport(name, "", problems=problems))
-    checks = [Finding(Member(name=Name(name), state="alive"), Verdict.MATCHING) for name in names if "worker" in name]
-    others = [NodeReport(check.label, "alive") for check in checks]
-    return Survey(file, facts, health, MemberCheck(file, checks), reports, others)
+    members = [_describe_member("hub1", name, n) for n, name in enumerate(names, start=1) if "worker" in name]
+    return Fleet(
+        file=file,
+        now=time.time(),
+        chosen=list(file.inventory.nodes),
+        facts=facts,
+        failures={name: () for name in file.inventory.nodes if name not in facts},
+        health=health,
+        members=[MemberState(member, Verdict.MATCHING) for member in members],
+    )
 
 
 if __name__ == "__main__":
-    sys.stdout.writelines(render(make_survey(int(sys.argv[1]))))
+    sys.stdout.writelines(render(make_fleet(int(sys.argv[1]))))

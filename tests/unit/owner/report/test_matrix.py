@@ -9,15 +9,15 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.options import AccessRule
-from tests.unit.owner.report.company import NET, OFFICE, make_survey
-from wesher.common.access.policy import allows_all, parse_rules
-from wesher.owner.survey.members import Silence, Verdict
+from privhelper.rules import matches_name
+from tests.unit.owner.fake_hosts import report_rules
+from tests.unit.owner.report.company import NET, OFFICE, make_fleet
+from wesher.owner.fleet.members import Silence, Verdict
 from wesher.owner.views.report.devices import Mesh
 from wesher.owner.views.report.matrix import Matrix
 
-SURVEY = make_survey(5)
-ADDRESSES = [one.address for one in SURVEY.facts["hub1"].guests]
+FLEET = make_fleet(5)
+ADDRESSES = [one.address for one in FLEET.facts["hub1"].guests]
 
 rules = st.builds(
     "{}{}{}".format,
@@ -42,51 +42,58 @@ def list_targets(mesh: Mesh, matrix: Matrix) -> list[tuple]:
 
 
 @given(st.tuples(*[settings] * 5), st.tuples(reaches, reaches), st.booleans())
-def test_every_cell_agrees_with_the_policy_code(drawn: tuple, reach: tuple, is_from_file: bool) -> None:
+def test_every_cell_agrees_with_the_rules_and_the_routes(drawn: tuple, reach: tuple, is_from_file: bool) -> None:
     """A node may know an address by another guest's name, as it does if it has missed a change."""
     facts = {}
     known = {}
-    for (name, original), (allow, names) in zip(SURVEY.facts.items(), drawn, strict=True):
+    for (name, original), (allow, names) in zip(FLEET.facts.items(), drawn, strict=True):
         known[name] = dict(zip(ADDRESSES, names, strict=False))
         admitted = ",".join(f"{guest}={address}" for address, guest in known[name].items())
         guests = [replace(guest, reach=reach[n], is_from_file=is_from_file) for n, guest in enumerate(original.guests)]
         running = replace(original.running, allow=",".join(allow), guests=admitted)
         facts[name] = replace(original, guests=guests, running=running)
-    mesh = Mesh(replace(SURVEY, facts=facts))
+    mesh = Mesh(replace(FLEET, facts=facts))
     matrix = Matrix(mesh)
 
     targets = list_targets(mesh, matrix)
     assert len(targets) == 9
     for (node, address, row), source, port in product(targets, mesh.devices, (0, 22, 23, 443, 500)):
-        in_force = parse_rules(facts[node.name].running.allow)
+        rules = facts[node.name].settings_in_force.allow
         name = source.name
-        if source.served and source.server is not node and in_force:
+        if source.served and source.server is not node and rules:
             name = known[node.name].get(source.address) if is_from_file else "hub1"
-        is_routed = not source.served or any(address in net for net in source.served.reach)
-        wanted = AccessRule("", ((port, port),), ip_network(address))
+        if source.served:
+            is_routed = any(address in net for net in source.served.reach)
+        else:
+            is_routed = address not in OFFICE or name in ("anna", "hub1", "office1")
+        is_open = not rules or any(
+            name and matches_name(rule.names, name) and rule.covers(port) and address in (rule.destination or [address])
+            for rule in rules
+        )
         is_shown = any(low <= port <= high for low, high in matrix.get_ports(row, matrix.column_of[source]))
-        assert is_shown == bool(name and is_routed and allows_all(in_force, name, wanted))
+        assert is_shown == (is_routed and is_open)
 
 
 def test_the_guests_network_is_no_destination() -> None:
-    assert all(one.subnet.subnet_of(OFFICE) for one in Matrix(Mesh(SURVEY)).rows if one.subnet)
+    assert all(one.subnet.subnet_of(OFFICE) for one in Matrix(Mesh(FLEET)).rows if one.subnet)
 
 
 def test_the_rights_of_guests_are_unknown_if_their_node_does_not_answer() -> None:
-    facts = {name: one for name, one in SURVEY.facts.items() if name != "hub1"}
-    matrix = Matrix(mesh := Mesh(replace(SURVEY, facts=facts, health={})))
+    facts = {name: one for name, one in FLEET.facts.items() if name != "hub1"}
+    matrix = Matrix(mesh := Mesh(replace(FLEET, facts=facts, health={})))
     assert {matrix.get_ports(row, matrix.column_of[one]) for row in matrix.rows for one in mesh.guests} == {None}
 
 
 def test_the_files_rules_are_only_shown_for_the_members_that_confirm_them() -> None:
-    survey = make_survey(30)
-    differing, silent, wide, *matching = survey.members.findings
+    fleet = make_fleet(30)
+    differing, silent, wide, *matching = fleet.members
+    routes = {"WESHER_ACCEPT_ROUTES": "172.27.80.0/22"}
     findings = [
         replace(differing, verdict=Verdict.DIFFERING, drift=["allow"]),
         replace(silent, verdict=Verdict.UNKNOWN, silence=Silence.OFFLINE),
-        replace(wide, verdict=Verdict.WIDE_OPEN, drift=["allow"]),
+        replace(wide, verdict=Verdict.WIDE_OPEN, drift=["allow"], reported=report_rules(wide.name, routes)),
         *matching,
     ]
-    matrix = Matrix(mesh := Mesh(replace(survey, members=replace(survey.members, findings=findings))))
-    assert [one.name for one in matrix.nodes_with_unknown_rules] == ["web3", differing.label, silent.label]
-    assert [all(matrix.row_of[mesh.nodes[one.label]].cells) for one in (wide, matching[0])] == [True, False]
+    matrix = Matrix(mesh := Mesh(replace(fleet, members=findings)))
+    assert [one.name for one in matrix.nodes_with_unknown_rules] == ["web3", differing.name, silent.name]
+    assert [all(matrix.row_of[mesh.nodes[one.name]].cells) for one in (wide, matching[0])] == [True, False]

@@ -153,7 +153,7 @@ def test_one_node_can_neither_blow_up_the_page_nor_crowd_out_the_others(
 
 
 def test_a_large_mesh_folds_into_a_few_cards_and_rows() -> None:
-    page = parse("".join(render(company.make_survey(200))))
+    page = parse("".join(render(company.make_fleet(200))))
     assert list_blamed(page) == ["web3", "db2 backup1", "office2"]
     assert [len(read(page, path)) for path in ("g[@class='card']", "tbody/tr", "thead/tr/th")] == [14, 7, 11]
 

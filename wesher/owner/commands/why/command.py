@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from wesher.common.findings import COLOURS, STEP_LABELS, STEP_STATES, Severity
+from wesher.common.findings import COLOURS, STEP_LABELS, STEP_STATES, Finding, Severity
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.wording.text import Span
 from wesher.owner import terminal
 from wesher.owner.commands.why.question import Arguments, Question, resolve
-from wesher.owner.commands.why.walk import Finding, Walk, Witnesses, find_culprit, is_connected
+from wesher.owner.commands.why.walk import Walk, Witnesses, find_culprit, is_connected
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project
 
@@ -53,13 +53,13 @@ def _is_complete(question: Question, findings: Sequence[Finding]) -> bool:
     """Return whether the source has made the connection, or else every step up to the service is good."""
     if question.guest is None:
         return is_connected(findings)
-    return findings[-1].step == "service" and all(finding.severity is Severity.OK for finding in findings)
+    return findings[-1].check == "service" and all(finding.severity is Severity.OK for finding in findings)
 
 
 def _to_json(finding: Finding) -> dict[str, str]:
     return {
-        "node": finding.node.raw,
-        "step": finding.step,
+        "node": finding.subjects[0].raw,
+        "step": finding.check,
         "state": STEP_STATES[finding.severity],
         "text": finding.text,
     }
@@ -69,7 +69,7 @@ def _tabulate(findings: Sequence[Finding]) -> terminal.Table:
     rows = []
     for finding in findings:
         label = Span(STEP_LABELS[finding.severity], COLOURS.get(finding.severity))
-        rows.append((label, finding.node, finding.step, finding.text))
+        rows.append((label, finding.subjects[0], finding.check, finding.text))
     return terminal.Table((), rows)
 
 
@@ -77,7 +77,7 @@ def _conclude(question: Question, culprit: Finding | None, *, is_open: bool) -> 
     """Yield the paragraphs below the steps: the fix for the `culprit`, or else what the result means."""
     source = question.source
     if culprit is not None:
-        heading = f"What to do, according to {culprit.node}" if culprit.is_quoted else "What to do"
+        heading = f"What to do, according to {culprit.subjects[0]}" if culprit.is_quoted else "What to do"
         fix = culprit.fix or "it has named no fix"
         yield f"{heading}: {fix}"
         return

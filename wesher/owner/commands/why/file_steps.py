@@ -5,22 +5,25 @@ What is in force decides whether a step is broken. The file decides the fix: edi
 
 from __future__ import annotations
 
+import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from privhelper.addressing import Address, Network
-from wesher.common.access.policy import allows_all, allows_any, parse_rules
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.options import describe_value
 from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.mesh_file.guests import GuestEntry
-from wesher.common.mesh_file.inventory import matches
-from wesher.common.mesh_file.parser import MeshFile, list_subnets
-from wesher.common.rpc.protocol import Facts, Guest, Running
-from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source, Target
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Facts, Guest, Member
+from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
-from wesher.owner.commands.why.question import Question
-from wesher.owner.fleet.guests import KnownGuests, ServedGuest, read_settings_in_force, to_guest
+from wesher.owner.commands.why.question import Question, find_advertised_subnet
+from wesher.owner.fleet.access import identify_guest
+from wesher.owner.fleet.guest_routes import list_gateways
+from wesher.owner.fleet.guests import ServedGuest, to_guest
 
 
 def find_served(entry: GuestEntry, hub: Facts) -> Guest | None:
@@ -75,22 +78,36 @@ def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Find
     return broken(Fault.GUEST_EXPIRED(name=name, date=date))
 
 
-def find_routed_subnet(node: Running, address: Address) -> Network | None:
-    """Return the subnet with this address that the node advertises or accepts, if any."""
-    advertised = [route.subnet for route in node.routes]
-    for subnet in list_subnets(node.accept_routes) + advertised:
-        if address in subnet:
-            return subnet
-    return None
-
-
-def explain_missing_route(file: MeshFile, name: Name, address: Address, advertised: Network | None) -> Finding:
-    """Return the step for a node that doesn't route `address`. Some other node has `advertised` its subnet, if any."""
-    if any(address in subnet for subnet in file.select_subnets(name.raw)):
+def explain_missing_route(
+    file: MeshFile, name: Name, address: Address, nodes: Collection[Member], *, has_login: bool
+) -> Finding:
+    """Return the step for the node `name`, which has no route to `address`. `nodes` are all that are known."""
+    routes_in_file = [route for route in file.select_written(name.raw).accept_routes if address in route.network]
+    is_in_file = any(address in subnet for subnet in file.select_subnets(name.raw))
+    if is_in_file and has_login:
         return _not_applied(f"{name} has no route to {address}")
-    if advertised is None:
+
+    subnet = find_advertised_subnet(nodes, address)
+    if subnet is None:
         return broken(Fault.NO_SUBNET(name=address))
-    return broken(Fault.FILE_LACKS_ROUTE(name=name, address=advertised))
+
+    advertisers = [node.name.raw for node in nodes if subnet in node.subnets]
+    route = describe_value(tuple(routes_in_file)) or _suggest_route(file, subnet, advertisers)
+    if has_login:
+        return broken(Fault.FILE_LACKS_ROUTE(name=name, address=subnet, route=route))
+    return broken(Fault.MEMBER_LACKS_ROUTE(name=name, address=subnet, route=shlex.quote(route)))
+
+
+def _suggest_route(file: MeshFile, subnet: Network, advertisers: Sequence[str] = ()) -> str:
+    """Return the item of `accept-routes` for a subnet, which only trusts the gateways that the user knows.
+
+    Those are the ones in the file or, failing that, the file's nodes among the `advertisers`. Any member can claim to
+    be a gateway, so if neither is known, the user has to fill in the name. Only a mesh with an owner can name gateways.
+    """
+    if not file.inventory.owners:
+        return str(subnet)
+    gateways = list_gateways(file, subnet) or [name for name in advertisers if file.inventory.find_node(name)]
+    return f"{subnet}={'+'.join(gateways) or 'GATEWAY'}"
 
 
 def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts | None) -> Finding:
@@ -98,57 +115,41 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
 
     The rules in force decide. If the node hasn't reported them in its `facts`, we can only check the file's rules.
     """
-    fault_in_file = _find_missing_rule(file, question, name)
+    source_name = question.source.raw
+    source = FromGuest(source_name) if question.guest else FromNode(source_name)
+    target = Target.at(question.port, question.subnet_host)
+
+    # If the file denies it too, applying the file wouldn't help, so that is the fault to name.
+    fault_in_file = None
+    if not file.select_policy(name.raw).allows(source, target):
+        rule = Grant((source_name,), target)
+        values = {"name": name, "other_name": question.source, "target": question.target, "rule": str(rule)}
+        fault_in_file = Fault.FILE_LACKS_RULE(**values)
+        for section in reversed(file.select_sections(name.raw)):
+            denied = Policy.granting(assertion for kind, assertion in section.assertions if kind == "must-deny")
+            if denied.allows_any(source, target):
+                fault_in_file = Fault.FILE_DENIES(**values, section=f'"{section.title}"')
+
     if facts is None or facts.running is None:
         if fault_in_file:
             return broken(fault_in_file)
         return unknown(f"the mesh file allows it, but only {name} knows which rules are in force")
 
-    rules = parse_rules(facts.running.allow)
-    if not allows_all(rules, question.source.raw, question.rule):
-        reason = f"the rules of {name} do not open {question.target} to {question.source}"
-        return _explain_denial(reason, fault_in_file)
-    if question.guest is not None and not _is_recognized(question.source, question.guest, facts):
-        reason = f"{name} does not know {question.source} at {question.guest.address}"
-        return _explain_denial(reason, fault_in_file)
+    policy = Policy.of(facts.settings_in_force)
+    seen_as: Source | None = source
+    if question.guest is not None:
+        served = ServedGuest(question.guest.via, to_guest(source_name, question.guest))
+        seen_as = identify_guest(served, name.raw, policy)
 
-    if rules:
+    if not policy.allows(source, target):
+        difference = f"the rules of {name} do not open {question.target} to {question.source}"
+    elif seen_as is None or (policy.is_filtering and seen_as != source):
+        difference = f"{name} does not know {question.source} at {question.source_address}"
+    elif policy.is_filtering:
         return ok(f"the rules of {name} open {question.target} to {question.source}")
-    return ok(f"{name} has no access rules, so every port is open")
-
-
-def _explain_denial(reason: str, fault_in_file: Diagnosis | None) -> Finding:
-    """Return the broken step for a node that denies the connection. Blame the file if that denies it too."""
-    if fault_in_file:  # applying the file wouldn't help
-        return broken(fault_in_file)
-    return _not_applied(reason)
-
-
-def _is_recognized(name: Name, entry: GuestEntry, facts: Facts) -> bool:
-    """Return whether the node takes the guest's packets, and judges them by its name."""
-    if facts.name.raw == entry.via:
-        return True
-    known = KnownGuests.read(facts.name.raw, read_settings_in_force(facts))
-    is_named = known.identify(ServedGuest(entry.via, to_guest(name.raw, entry))) == name.raw
-    has_route = facts.running is not None and find_routed_subnet(facts.running, entry.address) is not None
-    return is_named and has_route
-
-
-def _find_missing_rule(file: MeshFile, question: Question, name: Name) -> Diagnosis | None:
-    """Return None if the file's rules for the node `name` allow the connection, and otherwise the fault.
-
-    That names a section whose must-deny forbids the connection, if there is one, or else the rule to add.
-    """
-    wanted = question.rule
-    if allows_all(file.select_rules(name.raw), question.source.raw, wanted):
-        return None
-
-    values = {"name": name, "other_name": question.source, "target": question.target, "rule": describe_value((wanted,))}
-    for section in file.sections:
-        denied = [rule.to_rule() for kind, rule in section.assertions if kind == "must-deny"]
-        if denied and matches(section.patterns, name.raw) and allows_any(denied, question.source.raw, wanted):
-            return Fault.FILE_DENIES(**values, section=f'"{section.title}"')
-    return Fault.FILE_LACKS_RULE(**values)
+    else:
+        return ok(f"{name} has no access rules, so every port is open")
+    return broken(fault_in_file) if fault_in_file else _not_applied(difference)
 
 
 def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Network, address: Address) -> Finding:
@@ -157,7 +158,7 @@ def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Net
     if any(address in network for network in served.reach):
         return ok(f"{hub} forwards the packets of {question.source} to {address}")
     if not any(address in subnet for subnet in file.select_subnets(hub.raw)):  # it was accepted by hand
-        return broken(Fault.FILE_LACKS_ROUTE(name=hub, address=subnet))
+        return broken(Fault.FILE_LACKS_ROUTE(name=hub, address=subnet, route=_suggest_route(file, subnet)))
     return _not_applied(f"{hub} does not forward the packets of {question.source} to {address}")
 
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from ipaddress import ip_network
 from typing import NamedTuple
 
 from privhelper.addressing import Address, Network
-from privhelper.options import AccessRule
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import parse_port
 from wesher.common.mesh_file.guests import GuestEntry
@@ -111,12 +109,6 @@ class Question:
         if isinstance(self.destination, Member):
             return None
         return self.destination
-
-    @property
-    def rule(self) -> AccessRule:
-        """The narrowest access rule that allows this connection."""
-        destination = None if self.subnet_host is None else ip_network(self.subnet_host)
-        return AccessRule(self.source.raw, ((self.port, self.port),), destination)
 
 
 def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Member]:

@@ -20,13 +20,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.common.findings import Finding as Step
-from wesher.common.findings import Severity, broken, unknown
+from wesher.common.findings import Finding, Severity, broken, ok, unknown
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.diagnosis import (
     ExamineDevice,
     ExamineFirewall,
@@ -40,29 +41,20 @@ from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name, shorten
 from wesher.owner.commands.why import file_steps
 from wesher.owner.commands.why.question import Question, find_advertised_subnet, list_nodes
+from wesher.owner.fleet import census
 from wesher.owner.local.project import list_logins
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
+from wesher.owner.survey.inquiry import check_members
 
 _MAX_REPORTED_STEPS: Final = 16
 _MAX_TEXT_CHARS: Final = 1000
 _PATH_ONLY: Final = 0  # in place of a port: test the path, but try no connection
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
-    """One step, and the `node` that it is about. If it `is_quoted`, that node has chosen the text and the fix."""
-
-    node: Name
-    step: str
-    severity: Severity
-    text: str
-    fix: str = ""
-    is_quoted: bool = False
-
-    @classmethod
-    def of(cls, node: Name, name: str, step: Step) -> Finding:
-        return cls(node=node, step=name, severity=step.severity, text=step.text, fix=step.fix)
+def _as_step(node: Name, step: str, finding: Finding) -> Finding:
+    """Return the finding with the name of its `step`, and the `node` that it is about."""
+    return replace(finding, check=step, subjects=(node,))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +67,7 @@ class Leg:
 
 def is_connected(findings: Sequence[Finding]) -> bool:
     """Return whether the source itself has made the connection."""
-    return any(finding.step == "connection" and finding.severity is Severity.OK for finding in findings)
+    return any(finding.check == "connection" and finding.severity is Severity.OK for finding in findings)
 
 
 @dataclass(eq=False)
@@ -97,6 +89,20 @@ class Witnesses:
         facts = self.facts.get(name.raw)
         return None if facts is None else facts.running
 
+    def get_policy(self, name: Name) -> Policy:
+        """Return the policy in force on a node that has answered, with the subnets that it advertises at present."""
+        facts = self.facts[name.raw]
+        policy = Policy.of(facts.settings_in_force)
+        if facts.running is None:
+            return policy
+        return replace(policy, subnets=tuple(route.subnet for route in facts.running.routes))
+
+    def ask_for_routes(self, member: Member) -> Policy | None:
+        """Have a running node ask a member for its routes, and return None if it doesn't answer at once."""
+        nodes = census.list_running(self.facts)
+        [state] = check_members(self.session, self.file, nodes, [member], waived=["*"])
+        return state.routes
+
     def list_nodes(self) -> dict[str, Member]:
         return list_nodes(self.file.inventory, self.facts)
 
@@ -112,14 +118,14 @@ class Witnesses:
         answers = self.session.each(f"testing the step {step}", take_steps, [name.raw])
         answer = answers.get(name.raw)
         if answer is None or not answer.steps:
-            return Leg([Finding.of(name, step, unknown(f"{name} could not be asked"))])
+            return Leg([_as_step(name, step, unknown(f"{name} could not be asked"))])
 
         findings = []
         for reported in answer.steps[:_MAX_REPORTED_STEPS]:
             text = shorten(reported.text, _MAX_TEXT_CHARS)
             fix = shorten(reported.fix, _MAX_TEXT_CHARS) if reported.state == "broken" else ""
             findings.append(
-                Finding(node=name, step=reported.name, severity=reported.severity, text=text, fix=fix, is_quoted=True)
+                Finding(reported.severity, text, check=reported.name, subjects=(name,), fix=fix, is_quoted=True)
             )
         return Leg(findings, answer.gateway)
 
@@ -132,7 +138,7 @@ class Witnesses:
             step = unknown(f"{name} could not be asked")
         else:
             step = unknown(f"this computer has no login for {name}; to test its part, run `sudo wesher why` there")
-        return Finding.of(name, "node", step)
+        return _as_step(name, "node", step)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +160,9 @@ class Walk:
         if self.witnesses.get_running(source) is None:
             yield self.witnesses.explain_silence(source)
             if far := self._guess_far_end():
+                address = self.question.subnet_host
+                if address is not None and far != source:
+                    yield _as_step(source, "subnet", self._examine_route_of_member(address))
                 yield from self._walk_far_end(far, tests_tunnel=True)
             return
 
@@ -166,7 +175,7 @@ class Walk:
         # The far end knows why the connection fails, so its steps come before the failed attempt.
         attempts = []
         for finding in leg.findings:
-            if finding.step == "connection":
+            if finding.check == "connection":
                 attempts.append(finding)
             else:
                 yield finding
@@ -178,7 +187,7 @@ class Walk:
         question = self.question
         hub = question.entrance.name
         admission = file_steps.examine_admission(question.source, guest, self.witnesses.facts)
-        yield Finding.of(hub, "guest", admission)
+        yield _as_step(hub, "guest", admission)
 
         if self.witnesses.get_running(hub) is None:
             # The hub can't test anything, but the far end may still be able to.
@@ -229,11 +238,29 @@ class Walk:
         """Have the first node on the path test its route to an address in a subnet, or explain why it has none."""
         near = self.question.entrance.name
         running = self.witnesses.get_running(near)
-        if running is not None and file_steps.find_routed_subnet(running, address) is None:
-            advertised = find_advertised_subnet(self.witnesses.list_nodes().values(), address)
-            step = file_steps.explain_missing_route(self.witnesses.file, near, address, advertised)
-            return Leg([Finding.of(near, "subnet", step)])
+        if running is not None and self.witnesses.get_policy(near).find_route(address) is None:
+            return Leg([_as_step(near, "subnet", self._explain_missing_route(address, has_login=True))])
+
         return self.witnesses.ask(near, "subnet", ExamineRoute(address=address, port=port))
+
+    def _examine_route_of_member(self, address: Address) -> Finding:
+        """Return whether the source, which we can't log in to, has a route to `address` through any of its gateways."""
+        source = self.question.entrance
+        routes = self.witnesses.ask_for_routes(source)
+        if routes is None:
+            return unknown(f"only {source.name} knows whether it has a route to {address}")
+        gateways = [
+            node.name for node in self.witnesses.list_nodes().values() if find_advertised_subnet([node], address)
+        ]
+        for gateway in gateways:
+            if routes.may_route(ip_network(address), gateway.raw):
+                return ok(f"{source.name} accepts a route to {address} through {gateway}")
+        return self._explain_missing_route(address, has_login=False)
+
+    def _explain_missing_route(self, address: Address, *, has_login: bool) -> Finding:
+        nodes = self.witnesses.list_nodes().values()
+        name = self.question.entrance.name
+        return file_steps.explain_missing_route(self.witnesses.file, name, address, nodes, has_login=has_login)
 
     def _guess_far_end(self) -> Name | None:
         """Return the last node on the path without asking the first. Of several gateways, prefer a live one."""
@@ -262,7 +289,7 @@ class Walk:
             yield from witnesses.ask(far, "tunnel", ExamineTunnel(name=question.source)).findings
 
         rules = file_steps.examine_rules(witnesses.file, question, far, witnesses.facts.get(far.raw))
-        yield Finding.of(far, "rules", rules)
+        yield _as_step(far, "rules", rules)
         if question.guest is not None:
             yield from self._examine_forwarding(question.guest, far)
         if is_running:
@@ -292,29 +319,20 @@ class Walk:
     def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
         """Yield the steps by which the hub (the node that serves the guest) passes the guest's packets on to `far`."""
         hub = self.question.entrance.name
-        running = self.witnesses.get_running(hub)
-        if running is None:
+        if self.witnesses.get_running(hub) is None:
             return
 
-        yield from self._examine_subnet_access(guest, running)
+        # If the destination is in a subnet to which the hub has a route, the hub must let this guest into it.
+        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
+        address = self.question.subnet_host
+        if served is not None and address is not None:
+            subnet = self.witnesses.get_policy(hub).find_route(address)
+            if subnet is not None:
+                step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
+                yield _as_step(hub, "reach", step)
+
         if far != hub:  # if the hub is itself the far end, its firewall is examined later
             yield from self._examine_firewall(hub)
-
-    def _examine_subnet_access(self, guest: GuestEntry, running_hub: Running) -> Iterator[Finding]:
-        """Yield whether the hub lets the guest into the destination's subnet, if that step applies."""
-        hub = self.question.entrance.name
-        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
-        if served is None:  # the hub doesn't serve this guest
-            return
-        address = self.question.subnet_host
-        if address is None:  # the destination is a node
-            return
-        subnet = file_steps.find_routed_subnet(running_hub, address)
-        if subnet is None:  # the hub has no route there
-            return
-
-        step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
-        yield Finding.of(hub, "reach", step)
 
     def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
         """Return whether the node `far` routes its replies to the guest through the hub."""
@@ -322,7 +340,7 @@ class Walk:
         leg = self.witnesses.ask(far, "return path", ExamineRoute(address=guest.address))
         if leg.end not in (None, hub):
             fault = Fault.NOT_APPLIED(difference=f"{far} sends its replies to {leg.end} instead of {hub}")
-            return Finding.of(far, "return path", broken(fault))
+            return _as_step(far, "return path", broken(fault))
         return _summarize(leg, "return path", f"{far} routes its replies through {hub}")
 
     def _examine_firewall(self, name: Name) -> Sequence[Finding]:
@@ -330,7 +348,7 @@ class Walk:
         question = self.question
         running = self.witnesses.get_running(name)
         if running is None or question.source_address is None or question.address is None:
-            return [Finding.of(name, "firewall", unknown("not tested because the address of one end is unknown"))]
+            return [_as_step(name, "firewall", unknown("not tested because the address of one end is unknown"))]
 
         guest = question.guest
         source_net = running.net
@@ -359,8 +377,8 @@ def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
     """Return one step in place of a leg's: its culprit, or else the first that is unknown, or else a good one."""
     culprit = find_culprit(leg.findings)
     if culprit is not None:
-        return replace(culprit, step=step)
+        return replace(culprit, check=step)
     for finding in leg.findings:
         if finding.severity is Severity.UNKNOWN:
-            return replace(finding, step=step)
-    return replace(leg.findings[0], step=step, text=good_text)
+            return replace(finding, check=step)
+    return replace(leg.findings[0], check=step, text=good_text)

@@ -1,4 +1,4 @@
-"""The nodes and guests of a survey, and the paths between the nodes."""
+"""The nodes and guests of a fleet, and the paths between the nodes."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from typing import Final, NamedTuple, TypeVar
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.expiry import format_expiry
-from wesher.common.config.settings import Settings
-from wesher.common.mesh_file.inventory import matches
+from wesher.common.config.patterns import PatternIndex
+from wesher.common.findings import Finding
 from wesher.common.rpc.protocol import Guest, Member
 from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import escape_name, format_duration, shorten
-from wesher.owner.commands.status import Survey
-from wesher.owner.fleet import census
+from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.views.guests import describe_absence
 
 MAX_NAME_CHARS: Final = 64
@@ -29,7 +28,7 @@ _T = TypeVar("_T")
 _K = TypeVar("_K", bound=Hashable)
 
 
-class Level(IntEnum):
+class Condition(IntEnum):
     """How well a device is doing. On the page, each has a shape as well as a colour. The worst comes last."""
 
     OK = auto()
@@ -66,7 +65,7 @@ class Device:
     name: str
     family: str
     groups: list[str] = field(default_factory=list)
-    level: Level = Level.UNKNOWN
+    level: Condition = Condition.UNKNOWN
     state: str = "unknown"
     address: Address | None = None
     version: str | None = None
@@ -113,12 +112,13 @@ def group_by(items: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]
 
 
 class Mesh:
-    """The devices of a survey, linked to each other. Each has its index in `devices` as its number."""
+    """The devices of a fleet, linked to each other. Each has its index in `devices` as its number."""
 
-    def __init__(self, survey: Survey) -> None:
-        self.survey = survey
-        self.inventory = survey.file.inventory
-        self.running = census.list_running(survey.facts)
+    def __init__(self, fleet: Fleet) -> None:
+        self.fleet = fleet
+        self.inventory = fleet.inventory
+        self.running = fleet.running
+        self._groups = PatternIndex((patterns, group) for group, patterns in self.inventory.groups.items())
 
         self.devices: list[Device] = []
         self.nodes = self._add_nodes()
@@ -128,8 +128,11 @@ class Mesh:
 
         self.families = group_by(self.devices, lambda device: device.family)
         self.up = [node for node in self.nodes.values() if not node.is_down]
-        for name in survey.health:
+        for name in fleet.health:
             self._read_paths(self.nodes[name])
+
+    def list_subjects(self, finding: Finding) -> list[Device]:
+        return [self.nodes[name.raw] for name in finding.subjects]
 
     def count_unknown_paths(self) -> int:
         """Return for how many pairs of nodes that are up neither end has reported a path."""
@@ -161,7 +164,7 @@ class Mesh:
 
     def _add(self, name: str, token: str = "") -> Device:
         """Add a device, and return it. `token` is the pattern of the token that has admitted it, if any."""
-        groups = [group for group, patterns in self.inventory.groups.items() if matches(patterns, name)]
+        groups = list(self._groups.find(name))
         if groups:
             family = groups[0]
         elif token:
@@ -175,14 +178,10 @@ class Mesh:
 
     def _add_nodes(self) -> dict[str, Device]:
         """Add the nodes with a login and then those without, and return them by name."""
-        names = [report.name for report in self.survey.reports]
-        names += [finding.member.name.raw for finding in self.survey.members.findings]
-        members = {member.name.raw: member for member in census.list_others(self.running.values(), self.running)}
-        down_names = self.survey.find_down()
-
         nodes = {}
-        for name in names:
-            nodes[name] = self._add_node(name, members.get(name), is_down=name in down_names)
+        for name in (*self.fleet.chosen, *(state.name for state in self.fleet.members)):
+            member = None if name in self.running else self.fleet.seen.get(name)
+            nodes[name] = self._add_node(name, member, is_down=name in self.fleet.down)
         return nodes
 
     def _add_node(self, name: str, member: Member | None, *, is_down: bool) -> Device:
@@ -206,22 +205,22 @@ class Mesh:
         is_unknown_to_running_nodes = bool(self.running) and member is None
         node.is_down = is_down or (is_unknown_to_running_nodes and not has_login)
         if node.is_down:
-            node.level = Level.OFFLINE
+            node.level = Condition.OFFLINE
             node.state = "offline"
-        elif name in self.survey.health:
-            node.level = Level.OK
+        elif name in self.fleet.health:
+            node.level = Condition.OK
             node.state = "healthy"
         return node
 
     def _copy_own_report(self, node: Device) -> None:
         """Fill in what a running node says about itself, which counts for more than what the others say."""
-        facts = self.survey.facts[node.name]
+        facts = self.fleet.facts[node.name]
         running = self.running[node.name]
         node.address = running.address
         node.version = facts.version
         node.is_hidden = running.is_hidden
 
-        saved_routes = Settings(dict(facts.settings)).parse_if_valid("routes") or ()
+        saved_routes = facts.saved_settings.routes
         if running.routes:
             node.subnets = {route.subnet: route.is_healthy for route in running.routes}
         else:
@@ -229,8 +228,8 @@ class Mesh:
 
     def _add_guests(self, node: Device) -> Iterator[Device]:
         """Add and yield the guests that the file has for this node, and any others that it serves."""
-        facts = self.survey.facts.get(node.name)
-        file_guests = self.inventory.list_guests_of(node.name)
+        facts = self.fleet.facts.get(node.name)
+        file_guests = self.inventory.list_guests_of(node.name) if node.name in self.inventory.guest_nets else {}
         served_guests = {}
         if facts:
             served_guests = {guest.name.raw: guest for guest in facts.guests}
@@ -253,14 +252,14 @@ class Mesh:
 
     def _set_guest_state(self, guest: Device, server: Device, *, is_listed: bool) -> None:
         """Give a guest its level, state and notes. Only one that `is_listed` in the file can count as cut off."""
-        facts = self.survey.facts.get(server.name)
+        facts = self.fleet.facts.get(server.name)
         if facts:
             guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
             if guest.served and guest.served.last_handshake_s is None:
                 guest.notes.append(f"{server} only remembers handshakes since its interface for guests last started.")
 
         if is_listed and self._is_cut_off(guest, server):
-            guest.level = Level.DOWN
+            guest.level = Condition.DOWN
             if guest.served and not server.is_down:
                 guest.state = f"cut off, {guest.state}"
             else:
@@ -270,15 +269,15 @@ class Mesh:
         """Return whether a guest can't reach the mesh. One that is connected evidently doesn't need the endpoint."""
         if server.is_down:
             return True
-        check = self.survey.endpoints.get(server.name)
-        return check is not None and check.is_failure and guest.level is not Level.OK
+        check = self.fleet.endpoints.get(server.name)
+        return check is not None and check.is_failure and guest.level is not Condition.OK
 
     def _read_paths(self, node: Device) -> None:
         """Store each path that this node reports, on both the node and its peer, and mark the relays that it uses.
 
         A tunnel that nobody has tested stays unknown, because a broken one can look merely idle.
         """
-        broken_peers = self.survey.health[node.name].broken
+        broken_peers = self.fleet.health[node.name].broken
         if broken_peers is None:  # it has tested none
             return
         broken_names = {name.raw for name in broken_peers}
@@ -333,20 +332,20 @@ def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
     return Path(kind, text)
 
 
-def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, str]:
+def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Condition, str]:
     """Return a guest's level and state, from the report of the node that should serve it.
 
     `guest` is None if that node doesn't serve it. `link_age_s` is the uptime of its interface for guests, if known.
     """
     if guest is None:
-        return Level.OFFLINE, "in the file, but not served"
+        return Condition.OFFLINE, "in the file, but not served"
     if guest.is_expired:
-        return Level.OFFLINE, "expired"
+        return Condition.OFFLINE, "expired"
 
     if guest.last_handshake_s is None:
         if link_age_s is None:
-            return Level.OFFLINE, "not connected"
-        return Level.OFFLINE, describe_absence(link_age_s)  # the guest has been away for at least that long
+            return Condition.OFFLINE, "not connected"
+        return Condition.OFFLINE, describe_absence(link_age_s)  # the guest has been away for at least that long
     if guest.last_handshake_s < _SESSION_LIFETIME_S:
-        return Level.OK, "connected"
-    return Level.OFFLINE, f"last seen {format_duration(guest.last_handshake_s)} ago"
+        return Condition.OK, "connected"
+    return Condition.OFFLINE, f"last seen {format_duration(guest.last_handshake_s)} ago"

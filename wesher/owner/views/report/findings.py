@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from dataclasses import replace
+from typing import Final
 
-from wesher.common.wording.text import abbreviate_list, replace_unprintable, shorten
+from wesher.common.findings import Finding, Severity
+from wesher.common.wording.text import Name, abbreviate_list, replace_unprintable, shorten
 from wesher.owner import terminal
-from wesher.owner.commands.status import NodeReport
 from wesher.owner.fleet.drift import find_deviations
 from wesher.owner.fleet.endpoints import Result, name_guests
-from wesher.owner.survey.members import Silence
+from wesher.owner.fleet.members import Silence
 from wesher.owner.views.effects import WIDE_OPEN
 from wesher.owner.views.guests import list_guest_reports
-from wesher.owner.views.report.devices import MAX_NAME_CHARS, Device, Level, Mesh, PathKind, group_by, show_name
+from wesher.owner.views.report.devices import MAX_NAME_CHARS, Condition, Device, Mesh, PathKind, group_by, show_name
+from wesher.owner.views.status import NodeReport, find_subjects, report_members, report_nodes
 
 _MAX_NOTE_CHARS: Final = 1000
 _MAX_QUOTES: Final = 2  # of one node among the findings; its details have the others
@@ -22,13 +24,16 @@ _LOST: Final = "down: no other node sees it alive"
 _CUT_SHORT: Final = "lists more members, guests or subnets than this page takes from one node; see: wesher-owner status"
 
 
-class Finding(NamedTuple):
-    """One line of what needs attention. If it `is_quoted`, the `nodes` themselves have chosen the text."""
+CONDITIONS: Final = {
+    Severity.NOTE: Condition.NOTE,
+    Severity.WARNING: Condition.WARNING,
+    Severity.PROBLEM: Condition.DOWN,
+}
+"""How the page marks a finding, and the nodes that it is about."""
 
-    level: Level
-    text: str
-    nodes: Sequence[Device]
-    is_quoted: bool = False
+
+def _about(nodes: Sequence[Device], severity: Severity, text: str, *, is_quoted: bool = False) -> Finding:
+    return Finding(severity, text, subjects=tuple(Name(node.name) for node in nodes), is_quoted=is_quoted)
 
 
 def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
@@ -40,30 +45,42 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
     findings += _find_broken_tunnels(mesh)
 
     down_names = _list_unexpectedly_down(mesh)
-    for report in mesh.survey.reports:
+    for report in report_nodes(mesh.fleet):
         findings += _judge_login(mesh, report, down_names)
     findings += _judge_members(mesh, down_names)
 
     findings += _find_stray_guests(mesh)
     for name in sorted(cut_short):
-        findings.append(Finding(Level.WARNING, _CUT_SHORT, [mesh.nodes[name]]))
+        findings.append(_about([mesh.nodes[name]], Severity.WARNING, _CUT_SHORT))
 
-    # `_mark_nodes` puts each note at the front, so going backwards leaves the notes in the order of the findings.
+    # Each note goes to the front, so going backwards leaves the notes in the order of the findings.
     for finding in reversed(findings):
-        _mark_nodes(finding)
+        condition = CONDITIONS[finding.severity]
+        for node in mesh.list_subjects(finding):
+            if not finding.is_quoted:  # a quote is among its notes already
+                node.notes.insert(0, finding.text)
+            if condition > Condition.NOTE and condition > node.level:
+                node.level = condition
+                node.state = "down" if condition is Condition.DOWN else "needs attention"
 
     applicants = _list_applicants(mesh)
     if applicants:
-        findings.append(Finding(Level.NOTE, f"waiting for approval: {abbreviate_list(applicants)}", []))
-    return sorted(_merge(findings), key=lambda finding: -finding.level)
+        findings.append(_about([], Severity.NOTE, f"waiting for approval: {abbreviate_list(applicants)}"))
+
+    # Findings that only differ in their nodes become one.
+    subjects: dict[Finding, list[Name]] = {}
+    for finding in findings:
+        subjects.setdefault(replace(finding, subjects=()), []).extend(finding.subjects)
+    merged = [replace(finding, subjects=tuple(names)) for finding, names in subjects.items()]
+    return sorted(merged, key=lambda finding: -finding.severity)
 
 
 def _list_unexpectedly_down(mesh: Mesh) -> set[str]:
     """Return the names of the nodes that are down, apart from members that have departed and serve no guests."""
     departed_names = set()
-    for check in mesh.survey.members.findings:
+    for check in mesh.fleet.members:
         name = check.member.name.raw
-        has_guests = name in mesh.survey.endpoints  # they depend on it
+        has_guests = name in mesh.fleet.endpoints  # they depend on it
         if not check.member.is_expected and not has_guests:
             departed_names.add(name)
     return {node.name for node in mesh.nodes.values() if node.is_down} - departed_names
@@ -77,36 +94,17 @@ def _list_applicants(mesh: Mesh) -> list[str]:
     return sorted(names)
 
 
-def _merge(findings: Sequence[Finding]) -> list[Finding]:
-    """Return one finding in place of those that only differ in their nodes."""
-    nodes_by_finding: dict[Finding, list[Device]] = {}
-    for finding in findings:
-        without_nodes = finding._replace(nodes=())
-        nodes_by_finding.setdefault(without_nodes, []).extend(finding.nodes)
-    return [finding._replace(nodes=nodes) for finding, nodes in nodes_by_finding.items()]
-
-
-def _mark_nodes(finding: Finding) -> None:
-    """Add the finding to the notes of its nodes, and raise them to its level if that is a warning or worse."""
-    for node in finding.nodes:
-        if not finding.is_quoted:  # a quote is among its notes already
-            node.notes.insert(0, finding.text)
-        if finding.level > Level.NOTE and finding.level > node.level:
-            node.level = finding.level
-            node.state = "down" if finding.level is Level.DOWN else "needs attention"
-
-
 def _report_down(mesh: Mesh, node: Device, text: str) -> Finding:
-    if node.name in mesh.survey.endpoints:
+    if node.name in mesh.fleet.endpoints:
         text += f", which cuts off {name_guests(mesh.inventory, node.name)}"
-    return Finding(Level.DOWN, text, [node])
+    return _about([node], Severity.PROBLEM, text)
 
 
 def _report_silent(mesh: Mesh, node: Device) -> Finding:
     text = "no answer over ssh, so its health is unknown"
-    if node.name in mesh.survey.endpoints:
+    if node.name in mesh.fleet.endpoints:
         text += f"; if it is down, that cuts off {name_guests(mesh.inventory, node.name)}"
-    return Finding(Level.WARNING, text, [node])
+    return _about([node], Severity.WARNING, text)
 
 
 def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
@@ -114,31 +112,30 @@ def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
 
     A node that is down, or silent over ssh, is skipped, because it has another finding that covers its guests.
     """
-    names_with_login = {report.name for report in mesh.survey.reports}
-    silent_names = names_with_login - mesh.survey.health.keys()  # they have not reported their health
-    for name, check in mesh.survey.endpoints.items():
+    silent_names = set(mesh.fleet.chosen) - mesh.fleet.health.keys()  # they have not reported their health
+    for name, check in mesh.fleet.endpoints.items():
         node = mesh.nodes.get(name)
         if node is None:  # the file still has its guests, but the node is gone, as after a revocation
-            yield Finding(Level.DOWN, check.text, [])
+            yield _about([], Severity.PROBLEM, check.text)
             continue
         if node.is_down or name in silent_names or check.result is Result.ANSWERS:
             continue
 
         node.notes += [f"The test said: {_clean(text)}" for text in check.remarks[: terminal.MAX_REMARKS]]
-        level = Level.NOTE if check.result is Result.UNCHECKED else Level.WARNING
-        yield Finding(level, check.text, [node])
+        severity = Severity.NOTE if check.result is Result.UNCHECKED else Severity.WARNING
+        yield _about([node], severity, check.text)
 
 
 def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
     """Yield a note for each node and each way in which its guests differ from the file."""
-    all_reports = list_guest_reports(mesh.survey.file, mesh.survey.facts, ["*"])
+    all_reports = list_guest_reports(mesh.fleet, ["*"])
     groups = group_by(all_reports, lambda report: (report.via, report.file))
     for (via, verdict), reports in groups.items():
         if verdict in ("matches", "unknown") or via not in mesh.nodes:
             continue
         names = abbreviate_list([shorten(report.name, MAX_NAME_CHARS) for report in reports])
         noun = "guests" if len(reports) > 1 else "guest"
-        yield Finding(Level.NOTE, f"its {noun} {names}: {verdict}", [mesh.nodes[via]])
+        yield _about([mesh.nodes[via]], Severity.NOTE, f"its {noun} {names}: {verdict}")
 
 
 def _list_broken(node: Device) -> list[Device]:
@@ -163,31 +160,31 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
         # A broken tunnel to an earlier node is in that node's finding already.
         peers = [peer for peer in _list_broken(node) if peer not in earlier_nodes]
         if len(peers) == 1:
-            yield Finding(Level.WARNING, f"the tunnel between {node} and {peers[0]} is broken", [node, peers[0]])
+            yield _about([node, peers[0]], Severity.WARNING, f"the tunnel between {node} and {peers[0]} is broken")
         elif peers:
-            yield Finding(Level.WARNING, f"broken tunnels to {abbreviate_list(peers)}", [node])
+            yield _about([node], Severity.WARNING, f"broken tunnels to {abbreviate_list(peers)}")
         earlier_nodes.add(node)
 
 
 def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
     """Yield the findings about the nodes that have no login."""
-    for check, report in zip(mesh.survey.members.findings, mesh.survey.others, strict=True):
+    for check, report in zip(mesh.fleet.members, report_members(mesh.fleet), strict=True):
         node = mesh.nodes[check.member.name.raw]
         if node.name in down_names:
             yield _report_down(mesh, node, _LOST)
         elif check.silence is Silence.NO_ANSWER:
-            yield Finding(Level.WARNING, "online, but does not say which rules it has", [node])
+            yield _about([node], Severity.WARNING, "online, but does not say which rules it has")
 
         if not node.is_down:
             for text in report.problems:
-                yield Finding(Level.WARNING, text, [node])
+                yield _about([node], Severity.WARNING, text)
         yield from _judge_settings(node, report)
 
 
 def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterator[Finding]:
     """Yield the findings about a node that has a login, and add what it has said to its notes."""
     node = mesh.nodes[report.name]
-    if node.name not in mesh.survey.health:
+    if node.name not in mesh.fleet.health:
         yield _explain_missing_health(mesh, node, report)
         return
     yield from _quote_complaints(mesh, node, report, down_names)
@@ -195,19 +192,19 @@ def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterat
     running = mesh.running[node.name]
     deviations = find_deviations(mesh.inventory, node.name, running)
     for text in deviations.values():
-        yield Finding(Level.WARNING, text, [node])
+        yield _about([node], Severity.WARNING, text)
     yield from _judge_settings(node, report, deviations)
 
     # `unsigned` lists the peers that need no certificate. Its special value "all" was reported above, as a deviation.
     has_named_exemptions = running.unsigned not in ("", "all")
     if has_named_exemptions:
         names = [show_name(name) for name in running.unsigned.split(",")]
-        yield Finding(Level.NOTE, f"anyone with the cluster key can connect as {abbreviate_list(names)}", [node])
+        yield _about([node], Severity.NOTE, f"anyone with the cluster key can connect as {abbreviate_list(names)}")
 
 
 def _explain_missing_health(mesh: Mesh, node: Device, report: NodeReport) -> Finding:
     """Return why a node with a login hasn't reported its health. The errors of a failed login go into its notes."""
-    if node.is_down and node.name in mesh.survey.facts:
+    if node.is_down and node.name in mesh.fleet.facts:
         return _report_down(mesh, node, "down: wesher is not running")
 
     node.notes += [f"The login said: {_clean(text)}" for text in report.problems[: terminal.MAX_REMARKS]]
@@ -221,7 +218,7 @@ def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: 
 
     A problem is left out if it is only about peers that are down or have broken tunnels, which other findings cover.
     """
-    subjects = mesh.survey.find_subjects(report.name)
+    subjects = find_subjects(mesh.fleet, report.name)
     covered_names = down_names | {peer.name for peer in _list_broken(node)}
 
     quotes = []
@@ -229,7 +226,7 @@ def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: 
         node.notes.append(f"It reports: {_clean(text)}")
         is_covered = text in subjects and subjects[text] <= covered_names
         if not is_covered:
-            quotes.append(Finding(Level.WARNING, _clean(text), [node], is_quoted=True))
+            quotes.append(_about([node], Severity.WARNING, _clean(text), is_quoted=True))
     return quotes[:_MAX_QUOTES]
 
 
@@ -238,10 +235,10 @@ def _judge_settings(node: Device, report: NodeReport, explained: Collection[str]
     drift = [setting for setting in report.drift or () if setting not in explained]
     if drift:
         text = f"differs from the mesh file in {abbreviate_list(drift)}; see: wesher-owner plan"
-        yield Finding(Level.WARNING, text, [node])
+        yield _about([node], Severity.WARNING, text)
     if report.wide_open:
-        level = Level.WARNING if "allow" in drift else Level.NOTE
-        yield Finding(level, f"wide open: {WIDE_OPEN}", [node])
+        severity = Severity.WARNING if "allow" in drift else Severity.NOTE
+        yield _about([node], severity, f"wide open: {WIDE_OPEN}")
 
 
 def _clean(text: str) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar, Final, NamedTuple
 
-from wesher.owner.views.report.devices import Device, Level, Mesh, PathKind, group_by
+from wesher.owner.views.report.devices import Condition, Device, Mesh, PathKind, group_by
 
 _MAX_SMALL_MESH_NODES: Final = 10  # up to this many nodes, each has its own card
 _MAX_SINGLED_OUT: Final = 6  # nodes with their own cards for their broken paths, and as many for their roles
@@ -34,9 +34,9 @@ _MIN_BULGE_PX: Final = 24  # for a line within one column
 _MAX_BULGE_PX: Final = 150
 
 _SUBNET_STATES: Final = {
-    True: ("subnet", Level.OK),
-    False: ("subnet, unhealthy", Level.WARNING),
-    None: ("subnet, health unknown", Level.UNKNOWN),
+    True: ("subnet", Condition.OK),
+    False: ("subnet, unhealthy", Condition.WARNING),
+    None: ("subnet, health unknown", Condition.UNKNOWN),
 }
 
 
@@ -46,7 +46,7 @@ class Tag(NamedTuple):
     device: Device
     title: str
     text: str
-    level: Level
+    level: Condition
 
 
 class Dot(NamedTuple):
@@ -219,10 +219,10 @@ def _list_guest_tags(nodes: Sequence[Device]) -> list[Tag]:
         return [Tag(guest, str(guest), f"guest, {guest.state}", guest.level) for guest in guests]
 
     best_level = min(guest.level for guest in guests)  # from best to worst: OK (connected), OFFLINE, UNKNOWN, ...
-    if best_level is Level.UNKNOWN:  # "0 connected" would claim more than we know
+    if best_level is Condition.UNKNOWN:  # "0 connected" would claim more than we know
         text = "unknown"
     else:
-        connected_count = sum(guest.level is Level.OK for guest in guests)
+        connected_count = sum(guest.level is Condition.OK for guest in guests)
         text = f"{connected_count} connected"
     linked_node = next(node for node in nodes if node.guests)  # the tag links to the first node that has guests
     return [Tag(linked_node, f"{len(guests)} guests", text, best_level)]
@@ -239,7 +239,7 @@ def _list_subnet_tags(nodes: Sequence[Device]) -> list[Tag]:
         return tags
 
     worst = max(tags, key=lambda tag: tag.level)
-    healthy_count = sum(tag.level is Level.OK for tag in tags)
+    healthy_count = sum(tag.level is Condition.OK for tag in tags)
     return [Tag(worst.device, f"{len(tags)} subnets", f"{healthy_count} known to be healthy", worst.level)]
 
 

@@ -11,27 +11,22 @@ of them has an extra port open, it stands out in a row of its own.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cache
 from ipaddress import ip_network
 from itertools import islice
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from privhelper.options import AccessRule
-from wesher.common.access.policy import parse_rules
-from wesher.common.access.rules import find_closed_ports
-from wesher.common.config.options import NOBODY
-from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS
-from wesher.common.policy.ports import ALL_TRAFFIC, Ports, subtract_ports
-from wesher.owner.fleet.guests import KnownGuests, ServedGuest, read_settings_in_force
-from wesher.owner.survey.members import Finding, Verdict
+from wesher.common.policy.grants import FromNode, Source, contains
+from wesher.common.policy.policy import Policy
+from wesher.common.policy.ports import Ports
+from wesher.owner.fleet.access import Access, identify_guest, locate
+from wesher.owner.fleet.fleet import NodeState
 from wesher.owner.views.report.devices import Device, Mesh, group_by
 
 MAX_COLUMNS: Final = 100
 MAX_ROWS: Final = 200
 _MAX_ROWS_PER_NODE: Final = 32
 
-_Rules = tuple[AccessRule, ...]
 _Cells = tuple[Ports | None, ...]
 """The open ports for each device, by its number. None means unknown."""
 
@@ -78,16 +73,28 @@ class Matrix:
     def __init__(self, mesh: Mesh) -> None:
         """Work out who can reach each node whose rules are known, and merge the results into rows and columns."""
         self._mesh = mesh
+        self._access = Access(mesh.fleet)
         self._guests_by_reach = group_by(mesh.guests, _get_reach)  # by the networks to which their packets may go
+        self._served_guests = {(guest.server.name, guest.name): guest for guest in mesh.guests if guest.server}
+        self._cells: dict[tuple[object, ...], _Cells] = {}  # most nodes have the same rules as many others
 
-        # These are cached, because most nodes have the same rules as many others.
-        self._find_open_ports = cache(_find_open_ports)
-        self._judge_nodes = cache(self._judge_nodes_uncached)
+        # Until a rule opens it, a cell is closed. It is unknown for a guest whose hub hasn't answered.
+        self._closed_cells: list[Ports | None] = [()] * len(mesh.devices)
+        for guest in mesh.guests:
+            if guest.server is None or guest.server.name not in mesh.fleet.facts:
+                self._closed_cells[guest.number] = None
 
-        settings_by_node = dict(_read_settings(mesh))
-        self.nodes_with_unknown_rules = [node for node in mesh.nodes.values() if node not in settings_by_node]
+        self.nodes_with_unknown_rules = []
+        node_groups: dict[_NodeRows, list[Device]] = {}
+        for name, device in mesh.nodes.items():
+            node = mesh.fleet.nodes.get(name)
+            if node is None or node.in_force is None:
+                self.nodes_with_unknown_rules.append(device)
+                continue
+            # One row beyond the limit is enough to show that there are too many.
+            rows = tuple(islice(self._list_rows(device, node, node.in_force), _MAX_ROWS_PER_NODE + 1))
+            node_groups.setdefault(rows, []).append(device)
 
-        node_groups = self._group_nodes_with_equal_rows(settings_by_node)
         merged = self._merge_within_limits(node_groups)
         self.nodes_over_limit = merged.nodes_over_limit
         self.rows = _number_rows(merged.nodes_by_row)
@@ -121,17 +128,6 @@ class Matrix:
                 if remainder.devices:
                     closed_rows.append(remainder)
         return closed_rows
-
-    def _group_nodes_with_equal_rows(
-        self, settings: Mapping[Device, Mapping[str, str]]
-    ) -> dict[_NodeRows, list[Device]]:
-        """Work out each node's rows from its settings, and return the nodes grouped by those rows."""
-        node_groups: dict[_NodeRows, list[Device]] = {}
-        for node, node_settings in settings.items():
-            # One row beyond the limit is enough to show that there are too many.
-            rows = tuple(islice(self._list_rows(node, node_settings), _MAX_ROWS_PER_NODE + 1))
-            node_groups.setdefault(rows, []).append(node)
-        return node_groups
 
     def _merge_within_limits(self, node_groups: Mapping[_NodeRows, list[Device]]) -> _Merged:
         """Merge the rows of all groups of nodes into one matrix, but skip each group that would make it too large.
@@ -169,63 +165,53 @@ class Matrix:
         column_count = len(_split([self._mesh.devices], rows))
         return may_be_invented, len(rows), column_count
 
-    def _list_rows(self, node: Device, settings: Mapping[str, str]) -> Iterator[_Row]:
+    def _list_rows(self, device: Device, node: NodeState, policy: Policy) -> Iterator[_Row]:
         """Yield a row that says who can reach the node itself, and then the rows for its subnets.
 
         Rights may differ within a subnet, so each part of it that has its own rights gets a further row.
         """
-        rules = parse_rules(settings.get(ALLOW, ""))
-        if not rules:
-            rules = (AccessRule("*"),)  # it is wide open
-        known_guests = KnownGuests.read(node.name, settings)
-        node_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
-        yield _Row(subnet=None, cells=self._judge(rules, known_guests, node_network))
+        own_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
+        yield _Row(subnet=None, cells=self._judge(node.name, policy, locate(node, policy), own_network))
 
-        networks_with_own_rights = self._list_networks_with_own_rights(rules)
-        for subnet in node.subnets:
-            parts = [network for network in networks_with_own_rights if _contains(subnet, network)]
-            for destination in dict.fromkeys((subnet, *parts)):  # without repetitions
-                yield _Row(subnet=destination, cells=self._judge(rules, known_guests, destination))
+        networks = [grant.target.destination for grant in policy.grants if grant.target.destination]
+        for reach in self._guests_by_reach:
+            networks += reach
+        for subnet in device.subnets:
+            parts = [network for network in networks if contains(subnet, network)]
+            for part in dict.fromkeys((subnet, *parts)):
+                cells = list(self._judge(node.name, policy, part, part))
+                for name, source in self._mesh.nodes.items():
+                    if cells[source.number] and self._access.lacks_route(name, node.name, part):
+                        cells[source.number] = ()
+                yield _Row(subnet=part, cells=tuple(cells))
 
-    def _list_networks_with_own_rights(self, rules: Iterable[AccessRule]) -> list[Network]:
-        """Return the networks that these rules name, and those to which some guest's packets are forwarded."""
-        networks = [rule.destination for rule in rules if rule.destination is not None]
-        for guest_networks in self._guests_by_reach:
-            networks += guest_networks
-        return networks
+    def _judge(self, node: str, policy: Policy, destination: Network | None, network: Network) -> _Cells:
+        """Return the ports that a node's policy opens to each device at the `destination`, which is in `network`.
 
-    def _judge(self, rules: Iterable[AccessRule], known_guests: KnownGuests, destination: Network) -> _Cells:
-        """Return the ports of `destination` that one node's rules open to each node, and then to each guest."""
-        applicable_rules = _select_rules(rules, destination)
-
-        routed_guests: set[Device] = set()
-        for reach, guests in self._guests_by_reach.items():
-            if any(_contains(network, destination) for network in reach):
-                routed_guests.update(guests)
-
-        cells: list[Ports | None] = list(self._judge_nodes(applicable_rules))
-        for guest in self._mesh.guests:
-            cells.append(self._judge_guest(guest, applicable_rules, known_guests, is_routed=guest in routed_guests))
-        return tuple(cells)
-
-    def _judge_nodes_uncached(self, rules: _Rules) -> tuple[Ports, ...]:
-        """Return the ports that these rules open to each node."""
-        return tuple(self._find_open_ports(rules, name) for name in self._mesh.nodes)
-
-    def _judge_guest(self, guest: Device, rules: _Rules, known_guests: KnownGuests, *, is_routed: bool) -> Ports | None:
-        """Return the ports that these rules open to a guest, or None if its serving node hasn't answered.
-
-        `is_routed` says whether that node forwards the guest's packets to the destination at all.
+        A guest only gets there if its hub forwards its packets to that network.
         """
-        if guest.server is None or guest.server.name not in self._mesh.survey.facts:
-            return None
-        if guest.served is None:
-            return ()
+        admissions = self._access.list_admissions(node, policy)
+        routed_reaches = [reach for reach in self._guests_by_reach if any(contains(net, network) for net in reach)]
+        key = id(admissions), destination, *routed_reaches
+        if key in self._cells:
+            return self._cells[key]
 
-        name = known_guests.identify(ServedGuest(guest.server.name, guest.served))
-        if name is None or not is_routed:
-            return ()
-        return self._find_open_ports(rules, name)
+        sources: dict[Device, Source] = {}
+        for admission in admissions:
+            for name in admission.nodes:
+                if name in self._mesh.nodes:
+                    sources[self._mesh.nodes[name]] = FromNode(name)
+            for served in admission.guests:
+                source = identify_guest(served, node, policy)
+                guest = self._served_guests.get((served.via, served.guest.name.raw))
+                if source and guest and served.guest.reach in routed_reaches:
+                    sources[guest] = source
+
+        cells = list(self._closed_cells)
+        for device, source in sources.items():
+            cells[device.number] = policy.find_open_ports(source, destination)
+        self._cells[key] = tuple(cells)
+        return self._cells[key]
 
 
 def _is_node(device: Device) -> bool:
@@ -235,65 +221,6 @@ def _is_node(device: Device) -> bool:
 def _get_reach(guest: Device) -> tuple[Network, ...]:
     """Return the networks to which a guest's serving node forwards its packets."""
     return guest.served.reach if guest.served else ()
-
-
-def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
-    """Yield each node whose access rules are known, with its settings."""
-    survey = mesh.survey
-
-    # The running nodes that we have logged in to have told us their settings.
-    for name in mesh.running:
-        yield mesh.nodes[name], read_settings_in_force(survey.facts[name])
-
-    # For a node without a login, we only have a `finding` of how it compares with the mesh file. We can infer its
-    # settings if it follows the file, or if it is wide open (has no access rules).
-    for finding in survey.members.findings:
-        node = mesh.nodes[finding.member.name.raw]
-        if _follows_file(finding):
-            yield node, survey.file.select(node.name)
-        elif finding.verdict is Verdict.WIDE_OPEN:
-            yield node, _assume_wide_open_settings(mesh)
-
-
-def _follows_file(finding: Finding) -> bool:
-    """Return whether a node without a login is known to have the settings that the mesh file gives it.
-
-    Its owners may differ from the file's, because they don't affect the access rules.
-    """
-    is_unreported = finding.silence is not None  # `silence` is the reason why the node has reported no rules
-    if is_unreported:
-        return False
-    differing_settings = set(finding.drift) - {"owner"}
-    return not differing_settings
-
-
-def _assume_wide_open_settings(mesh: Mesh) -> dict[str, str]:
-    """Return the settings of a node that has no access rules, assuming that it knows all the file's guests."""
-    guests = ",".join(map(str, mesh.inventory.guest_addresses))
-    nets = ",".join(str(served.net) for served in mesh.inventory.guest_nets.values())
-    return {GUESTS: guests, ACCEPT_ROUTES: nets}
-
-
-def _select_rules(rules: Iterable[AccessRule], destination: Network) -> _Rules:
-    """Return the rules that apply to all of `destination`, stripped of their own destinations."""
-    selected = []
-    for rule in rules:
-        is_covering = rule.destination is None or _contains(rule.destination, destination)
-        if is_covering and rule != NOBODY:
-            selected.append(rule._replace(destination=None))
-    return tuple(selected)
-
-
-def _find_open_ports(rules: _Rules, source: str) -> Ports:
-    """Return the ports that the rules open to the name `source`. Here, no rules means that nothing is open."""
-    if not rules:
-        return ()
-    closed_ports = find_closed_ports(rules, source, wanted=AccessRule(""))  # without ports, it asks about all
-    return subtract_ports(ALL_TRAFFIC, closed_ports)
-
-
-def _contains(outer: Network, inner: Network) -> bool:
-    return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
 
 
 def _split(columns: Iterable[list[Device]], rows: Sequence[_Row]) -> list[list[Device]]:

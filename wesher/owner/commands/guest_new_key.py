@@ -16,15 +16,15 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Done, Facts, RetireGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.changes.lockout import LocksOut
+from wesher.owner.changes.plan import Scope
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
 from wesher.owner.local.project import Project, list_logins
 from wesher.owner.remote.session import uninterrupted
-from wesher.owner.rollout.hubs import NEW_CONFIG_HINT
-from wesher.owner.rollout.rollout import Rollout
+from wesher.owner.rollout.rollout import Rollout, select_affected
 from wesher.owner.rollout.signing import check_is_owner, require_net
 from wesher.owner.terminal import noting
+from wesher.owner.views.plan import NEW_CONFIG_HINT
 
 
 def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: bool) -> None:
@@ -40,17 +40,35 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
     copies = KeyCopies(project.key, require_net(before.inventory))
 
     new_key = secrets.token_bytes(32)
-    edit = partial(Editor.set_value, name=node, key="guest-key", value=encode_key(derive_public_key(new_key)))
+    public_key = derive_public_key(new_key)
+    edit = partial(Editor.set_value, name=node, key="guest-key", value=encode_key(public_key))
     file = project.read_trusted(edit)
-    devices = abbreviate_list(list(file.inventory.list_guests_of(node)), 50)
+    guests = list(file.inventory.list_guests_of(node))
+    devices = abbreviate_list(guests, 50)
 
     with project.open_session() as session:
-        rollout = Rollout.of_new_key(project, session, file, node, cut_off)
-        _prepare(rollout, node, new_key)
-        is_reached = node in rollout.serving.plans  # a node only gets a plan if it has answered
+        scope = Scope(cut_off=cut_off, edited_guests=guests, new_keys=[public_key], may_fall_back=False)
+        rollout = Rollout.prepare(
+            project, session, file, select_affected(file.inventory, lambda name: name == node), scope
+        )
+        rollout.keys.hold(new_key)
+        if node in rollout.plan.lockouts:
+            raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
+        is_reached = node in rollout.plan.hubs  # a hub only gets a change if it has answered
+
         old_keys = _list_old_keys(before.inventory, node, rollout.facts)
-        _announce_retirement(node, old_keys)
-        opened_nodes = _confirm(rollout, node, devices, is_reached=is_reached, yes=yes)
+        if old_keys:
+            terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
+        else:
+            terminal.warn(f"no old key of {node} is known, so none is retired")
+        if devices:
+            terminal.say(f"These devices cannot connect until they have been edited: {devices}")
+
+        opened_nodes = []
+        if is_reached:
+            opened_nodes = rollout.confirm(may_open=(), yes=yes)
+        else:
+            terminal.confirm(f"Replace the guest-key of {node}?", is_given=yes, no="nothing was changed")
 
         with noting("Nothing was changed."):
             copies.save(new_key)
@@ -67,25 +85,6 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
             elif node in list_logins(file.inventory):
                 raise CommandError(f"{node} still has the old key, because it did not answer")
 
-    _show_next_steps(node, devices, is_reached=is_reached)
-
-
-def _prepare(rollout: Rollout, node: str, new_key: bytes) -> None:
-    """Plan to give the node its new private key. Raises CommandError if that would cut off one of our own logins."""
-    rollout.keys.hold(new_key)
-    rollout.prepare()
-    if isinstance(rollout.session.failures.get(node), LocksOut):
-        raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
-
-
-def _announce_retirement(node: str, old_keys: Sequence[bytes]) -> None:
-    if old_keys:
-        terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
-    else:
-        terminal.warn(f"no old key of {node} is known, so none is retired")
-
-
-def _show_next_steps(node: str, devices: str, *, is_reached: bool) -> None:
     if is_reached:
         terminal.show(f"{node} has a new guest-key.")
     else:
@@ -116,16 +115,6 @@ def _list_old_keys(inventory: Inventory, node: str, facts: Mapping[str, Facts]) 
     return keys
 
 
-def _confirm(rollout: Rollout, node: str, devices: str, *, is_reached: bool, yes: bool) -> list[str]:
-    """Ask the user, and return the nodes whose filtering is turned off. Raises CommandError on a refusal."""
-    if devices:
-        terminal.say(f"These devices cannot connect until they have been edited: {devices}")
-    if is_reached:
-        return rollout.confirm(may_open=(), yes=yes)
-    terminal.confirm(f"Replace the guest-key of {node}?", is_given=yes, no="nothing was changed")
-    return []
-
-
 def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> None:
     """Discard our copies of the old keys, and have the nodes record them as retired. The user's next `apply` passes
     that on to any node that fails now."""
@@ -140,7 +129,7 @@ def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> N
 
     # Go by the file's logins, because `rollout.facts` lacks the nodes that haven't answered.
     missed = []
-    for name, login in list_logins(rollout.file.inventory).items():
+    for name, login in list_logins(rollout.plan.file.inventory).items():
         is_container = bool(login.wrapper)
         if not is_container and name not in recorded:
             missed.append(name)

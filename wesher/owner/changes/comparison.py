@@ -1,0 +1,107 @@
+"""Compare two mesh files without asking any node, as for a pull request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from wesher.common.config.changes import check_changes
+from wesher.common.config.options import describe_value
+from wesher.common.config.patterns import NameIndex
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.grants import Grant
+from wesher.common.policy.policy import Policy
+from wesher.owner.changes.nodes import NodeChange
+
+_UNKNOWN_OWNER: Final = bytes(32)
+_UNKNOWN_NETS: Final = {4: "198.18.0.0/24", 6: "2001:db8::/64"}
+"""Reserved for tests and examples, so that they conflict with no real subnet."""
+
+
+def list_kinds_of_node(old: MeshFile, new: MeshFile) -> dict[str, str]:
+    """Return a name or pattern for each kind of node that either file tells apart, by its label.
+
+    A pattern stands for the nodes that neither file lists, such as those of a token.
+    """
+    patterns = list(dict.fromkeys((*new.patterns, *old.patterns)))
+    patterns.sort(key=lambda pattern: (pattern.endswith("*"), pattern == "*"))  # names first, and "*" last
+    index = NameIndex(patterns)
+
+    kinds = {}
+    for pattern in patterns:
+        has_narrower_pattern = len(index.select([pattern])) > 1
+        if not has_narrower_pattern:
+            kinds[pattern] = pattern
+        elif pattern == "*":
+            kinds["other nodes"] = pattern
+        else:
+            kinds[f"other {pattern}"] = pattern
+    return kinds
+
+
+def compare_nodes(old: MeshFile, new: MeshFile) -> dict[str, NodeChange]:
+    """Return the change for each kind of node whose settings differ between the files, by its label."""
+    changes = {}
+    for label, pattern in list_kinds_of_node(old, new).items():
+        before = old.select(pattern)
+        after = new.select(pattern)
+        if before != after and (change := NodeChange.between(before, after)).changes:
+            changes[label] = change
+    return changes
+
+
+def list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, Grant]]:
+    """Yield the nodes, the kind and the subject of whatever is no longer asserted, even if only a group has shrunk."""
+    for section in old.sections:
+        for kind, assertion in section.assertions:
+            # Assertions have the form of grants, so the part that no remaining one covers can be found as a gain.
+            asserted = Policy.granting([assertion])
+            for pattern in section.patterns:
+                remaining = Policy.granting(new.select_assertions(pattern, kind))
+                for lost in asserted.list_gains(since=remaining):
+                    yield pattern, kind, lost
+
+
+def list_idle_assertions(file: MeshFile) -> Iterator[str]:
+    """Yield an error for each assertion that matches no node, and so can't fail. A file without nodes isn't checked."""
+    if not file.inventory.nodes or not any(section.assertions for section in file.sections):
+        return
+
+    # A token can admit nodes that the file doesn't list, and no node is asked which tokens there are. So assume that
+    # every name or pattern in a rule or in a section's title stands for a node.
+    possible_names = {pattern for section in file.sections for pattern in section.patterns}
+    for policy in {file.select_policy(pattern) for pattern in file.patterns}:
+        possible_names.update(name for grant in policy.grants for name in grant.names)
+    yield from file.list_idle_assertions(sorted(possible_names - {"*"}))
+
+
+def list_refusals(file: MeshFile) -> Iterator[str]:
+    """Yield an error for each node that would refuse its settings, by the check that the node itself makes.
+
+    That assumes a node on which nothing was set by hand. A pattern that matches none of the file's nodes stands for
+    those that a token admits.
+    """
+    inventory = file.inventory
+    nodes = NameIndex(pattern for pattern in file.patterns if not pattern.endswith("*"))
+    checked: set[tuple[tuple[str, str], ...]] = set()
+
+    for pattern in file.patterns:
+        if pattern in inventory.guests or (pattern.endswith("*") and nodes.select([pattern])):
+            continue
+
+        # A file without owners or a net leaves them to the nodes.
+        wanted = file.select(pattern)
+        subnets = file.select_subnets(pattern) + list(wanted.forward_from)
+        net = inventory.net or _UNKNOWN_NETS[subnets[0].version if subnets else 4]
+        identity = {"owner": describe_value(inventory.owner_keys or (_UNKNOWN_OWNER,)), "overlay-net": str(net)}
+        if inventory.net and pattern in inventory.addresses:
+            identity["address"] = str(inventory.addresses[pattern])
+
+        key = (*identity.items(), *wanted.items())
+        if key not in checked:
+            checked.add(key)
+            try:
+                check_changes(Settings().with_values(identity), wanted)
+            except ValueError as error:
+                yield f"{pattern} would refuse its settings: {error}"

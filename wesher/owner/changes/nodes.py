@@ -1,0 +1,70 @@
+"""A change of one node's settings, and what that opens and closes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from privhelper.addressing import Network
+from wesher.common.config.changes import Change
+from wesher.common.config.settings import Settings
+from wesher.common.policy.grants import Grant, Target
+from wesher.common.policy.policy import Policy
+
+
+@dataclass(frozen=True)
+class NodeChange:
+    """The `changes` that take a node from the `old` settings to the `new` ones.
+
+    A change whose two texts are the same is a setting that only starts or stops coming from the mesh file.
+    """
+
+    old: Settings
+    new: Settings
+    changes: Sequence[Change]
+
+    @classmethod
+    def of(cls, settings: Settings, changes: Sequence[Change]) -> NodeChange:
+        """Return the change that makes these `changes`, while the rest of the `settings` stay."""
+        old = settings | {change.option.env_var: change.old for change in changes}
+        new = settings | {change.option.env_var: change.new for change in changes}
+        return cls(old, new, changes)
+
+    @classmethod
+    def between(cls, old: Settings, new: Settings) -> NodeChange:
+        return cls(old, new, old.diff(new))
+
+    @cached_property
+    def before(self) -> Policy:
+        return Policy.of(self.old)
+
+    @cached_property
+    def after(self) -> Policy:
+        return Policy.of(self.new)
+
+    @property
+    def gains(self) -> Sequence[Grant]:
+        return self.after.list_gains(since=self.before)
+
+    @property
+    def guest_gains(self) -> dict[Target, list[str]]:
+        return self.after.list_guest_gains(since=self.before)
+
+    @property
+    def losses(self) -> Sequence[Grant]:
+        """Whatever undoing the change would gain."""
+        return self.before.list_gains(since=self.after)
+
+    @property
+    def added_subnets(self) -> list[Network]:
+        return [subnet for subnet in self.after.subnets if subnet not in self.before.subnets]
+
+    @property
+    def turns_filtering_off(self) -> bool:
+        return self.after.turns_filtering_off(since=self.before)
+
+    @property
+    def opens_to_guests(self) -> bool:
+        """Whether a node that leaves every port open gets its first guests."""
+        return bool(self.after.guests) and not self.before.guests and self.after.is_wide_open

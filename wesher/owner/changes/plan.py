@@ -1,0 +1,248 @@
+"""Compare a mesh file with a fleet. `plan` shows the result, and `apply` and the commands that edit the file carry it
+out, in the order of steps.py.
+
+A mistake that one node finds, or a node that fails, stops the change everywhere. But that must never leave access open
+which the file takes away. So a plan that has obstacles can still fall back on closing (closing.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from wesher.common.config.changes import list_changes
+from wesher.common.config.mistakes import NAME_PATTERN
+from wesher.common.findings import Finding, Severity, problem, warning
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.protocol import GetPlan, Guest
+from wesher.common.wording.text import Name
+from wesher.owner.changes import conflicts
+from wesher.owner.changes.closing import leave_out_guests
+from wesher.owner.changes.exits import ExitChange, compare_exits, list_exit_warnings
+from wesher.owner.changes.hubs import GuestChange, HubChange
+from wesher.owner.changes.lockout import Lockout, LockoutGuard
+from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.fleet.census import find_approved_keys
+from wesher.owner.fleet.drift import predict_settings, select_changes
+from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.guest_routes import describe_missing_routes
+
+IDLE_ASSERTION: Final = "idle assertion"
+"""The `check` of the finding about an assertion that matches no node, and so could never fail."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scope:
+    """What the command asks for, besides the file.
+
+    cut_off         the names and addresses in --cut-off
+    released        the former public addresses in --open, which the exit nodes may forget
+    edited_guests   the guests that the command itself adds, removes or gives a new hub key. Without any, it is about
+                    the whole file.
+    new_keys        the guest-keys that the command has just made
+    may_fall_back   whether to take access away even if the rest of the change can't be made
+    """
+
+    cut_off: Sequence[str] = ()
+    released: Collection[str] = ()
+    edited_guests: Collection[str] = ()
+    new_keys: Collection[bytes] = ()
+    may_fall_back: bool = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """What the `file` would change on the `fleet`. Here, the file lacks the sections of any guests that are revoked.
+
+    requests     what to ask each chosen node, to have it check its part
+    nodes        the changes of settings
+    hubs         the changes to the guests that a node serves, and `guest_changes` the same, line by line
+    exits        the changes to the exit nodes' filters
+    lockouts     the logins of ours that each node's change would cut off
+    spared       the guests that carry those logins, which each hub therefore leaves as they are
+    recipients   the approved key of each hub that is to get its guest-key
+    waiting      the hubs that can't get theirs, and why
+    findings     a problem is an obstacle, which forbids any change but taking access away
+
+    The nodes' own review (survey/review.py) adds:
+
+    digests      what each node wants to see again when it gets its settings. A container, which can't, has None.
+    remarks      its warnings
+    """
+
+    fleet: Fleet
+    file: MeshFile
+    scope: Scope
+    guard: LockoutGuard
+    requests: Mapping[str, GetPlan]
+    nodes: Mapping[str, NodeChange]
+    hubs: Mapping[str, HubChange]
+    guest_changes: Sequence[GuestChange]
+    exits: Mapping[str, ExitChange]
+    lockouts: Mapping[str, Sequence[Lockout]]
+    spared: Mapping[str, Collection[Guest]]
+    recipients: Mapping[str, bytes]
+    waiting: Mapping[str, str]
+    findings: Sequence[Finding]
+    digests: Mapping[str, str | None] = field(default_factory=dict)
+    remarks: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @property
+    def obstacles(self) -> list[Finding]:
+        return [finding for finding in self.findings if finding.severity is Severity.PROBLEM]
+
+    @property
+    def settable(self) -> list[str]:
+        """The nodes that differ from the file, and can change their own settings."""
+        return [name for name in self.nodes if self.digests[name] is not None]
+
+    @property
+    def containers(self) -> list[str]:
+        """The nodes that differ from the file, but run in containers."""
+        return [name for name in self.nodes if self.digests[name] is None]
+
+    @property
+    def changing(self) -> list[str]:
+        """The nodes whose settings, guests or exit a rollout changes."""
+        return list(dict.fromkeys((*self.settable, *self.hubs, *self.exits)))
+
+    @property
+    def exit_changes(self) -> list[GuestChange]:
+        return [line for change in self.exits.values() for line in change.list_changes()]
+
+    def only_forgets(self, guests: Collection[str]) -> bool:
+        """Return whether all that the plan does is to delete these guests, and routes to them, from settings."""
+        for node in self.nodes.values():
+            if node.old.diff(node.new) != node.old.diff(leave_out_guests(node.old, guests, addresses=())):
+                return False
+        return not self.hubs and all(change.opens_nothing for change in self.exits.values())
+
+    def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
+        """Return whether the plan only takes settings from their values in the `old` file to those in the `new` one."""
+        for name, node in self.nodes.items():
+            before = old.select(name)
+            after = new.select(name)
+            for option, old_text, new_text in node.changes:
+                if old_text != before.get_explicit(option.name) or new_text != after.get_explicit(option.name):
+                    return False
+        return not self.hubs and not self.exits
+
+
+def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
+    """Return what the fleet's file would change on the `chosen` nodes, and on the exit nodes that enforce their
+    rules."""
+    facts = {name: fleet.facts[name] for name in chosen if name in fleet.facts}
+    guard = LockoutGuard(fleet, scope.cut_off)
+    lockouts: dict[str, list[Lockout]] = {}
+    findings = [] if scope.edited_guests else list(_check_assertions(fleet))
+
+    # Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel.
+    revoked_guests = []
+    for name, entry in fleet.inventory.guests.items():
+        if witness := fleet.guest_history.find_witness(entry):
+            revoked_guests.append(name)
+            text = f"according to {witness}, the guest {name} has a key or an address that was revoked for good"
+            findings.append(problem(f"{text}; update your copy of the file, or delete that section"))
+    file = fleet.file.leave_out_guests(revoked_guests) if revoked_guests else fleet.file
+
+    # The guests that each node serves
+    all_hubs = {name: HubChange.of(file, node, fleet.now) for name, node in facts.items()}
+    known_keys = {guest.public_key for guest in fleet.guest_history.known}
+    guest_changes = [line for hub in all_hubs.values() for line in hub.list_changes(known_keys)]
+    hubs = {line.node: all_hubs[line.node] for line in guest_changes}
+    spared = {}
+    for name, hub in hubs.items():
+        spared[name] = guard.list_endangered_guests(hub)
+        lockouts[name] = list(spared[name].values())
+    findings += conflicts.check_guests(file, fleet, all_hubs.values(), hubs)
+    recipients, waiting = _plan_key_deliveries(fleet, hubs, scope)
+
+    # The settings. Some names are only a node's word, and no node may choose what the others have to parse.
+    non_relays = tuple(Name(name) for name in fleet.names if NAME_PATTERN.fullmatch(name) and not file.may_relay(name))
+    requests = {}
+    nodes = {}
+    for name, node in facts.items():
+        values = tuple(file.select(name).items())
+        requests[name] = GetPlan(values=values, non_relays=non_relays, cut_off=tuple(scope.cut_off))
+        if changes := list_changes(node.saved_settings, select_changes(file, node)):
+            nodes[name] = NodeChange.of(node.saved_settings, changes)
+        lockout = guard.find_lockout(node, predict_settings(file, node), all_hubs[name].wanted.guests)
+        if lockout and not lockouts.get(name):
+            lockouts[name] = [lockout]
+
+    # The exit nodes' filters
+    exits = {}
+    findings += list_exit_warnings(file, fleet)
+    for change in compare_exits(file, fleet, chosen, scope.released):
+        endangered = guard.list_endangered_addresses(change)
+        exits[change.hub] = change.sparing(endangered)
+        if endangered:
+            lockouts.setdefault(change.hub, []).extend(endangered.values())
+            findings.append(problem(f"the exit of {change.hub} would cut off your own login"))
+
+    doubts = [*file.list_doubts([*fleet.names, *fleet.tokens]), *describe_missing_routes(file)]
+    findings += map(warning, dict.fromkeys(doubts))
+    return Plan(
+        fleet=fleet,
+        file=file,
+        scope=scope,
+        guard=guard,
+        requests=requests,
+        nodes=nodes,
+        hubs=hubs,
+        guest_changes=guest_changes,
+        exits=exits,
+        lockouts={name: logins for name, logins in lockouts.items() if logins},
+        spared=spared,
+        recipients=recipients,
+        waiting=waiting,
+        findings=findings,
+    )
+
+
+def _check_assertions(fleet: Fleet) -> Iterator[Finding]:
+    """Yield a problem for each assertion in the file that matches no node.
+
+    Revoking a device doesn't turn its name into a typo, so revoked nodes and former guests still count as matches.
+    """
+    revoked: set[str] = set()
+    for node in fleet.running.values():
+        revoked.update(str(member.name) for member in node.members if member.state == "revoked")
+    former_guests = [guest.name.raw for guest in fleet.guest_history.known]
+
+    for mistake in fleet.file.list_idle_assertions([*fleet.names, *fleet.tokens, *sorted(revoked)], former_guests):
+        yield Finding(Severity.PROBLEM, mistake, check=IDLE_ASSERTION)
+
+
+def _plan_key_deliveries(
+    fleet: Fleet, hubs: Mapping[str, HubChange], scope: Scope
+) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Sort the hubs that lack their guest-key into the plan's `recipients`, and those that are `waiting`.
+
+    Only an approved node is given a key. Having a login isn't enough: an old version of the mesh file may still have
+    the login of a machine that has been stolen and revoked since.
+    """
+    lacking = {name: hub for name, hub in hubs.items() if hub.missing_key}
+    if not lacking:
+        return {}, {}
+    approved = find_approved_keys(fleet.inventory, fleet.facts, fleet.own.revoked_nodes)
+    keys_on_nodes = {node.guest_interface.public_key for node in fleet.facts.values() if node.guest_interface}
+
+    recipients = {}
+    waiting = {}
+    for name, hub in lacking.items():
+        is_at_hand = hub.missing_key in scope.new_keys or hub.missing_key in fleet.own.guest_keys
+        can_be_fetched = fleet.own.is_owner and hub.may_fetch_key and hub.missing_key in keys_on_nodes
+        if name not in approved:
+            waiting[name] = (
+                f"its login leads to no running, approved node; after a rebuild, run: wesher-owner add {name}"
+            )
+        elif is_at_hand or can_be_fetched:
+            recipients[name] = approved[name]
+        else:
+            waiting[name] = (
+                "this computer has no copy of it; have an owner who has one run `wesher-owner apply` or, if none has, "
+                f"run: wesher-owner guest new-key {name}"
+            )
+    return recipients, waiting

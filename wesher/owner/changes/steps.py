@@ -1,0 +1,132 @@
+"""The requests that carry out a plan, in their order.
+
+    record      every node notes the file's guests, and the revocations that it has missed
+    withdraw    hubs and exits take away whatever the file doesn't give the guests
+    prepare     hubs start or stop the interfaces whose routes are about to change
+    configure   the nodes get their settings, in turns (turns.py)
+    admit       hubs and exits give the guests their new rights
+
+Whatever a guest loses goes before any setting changes, and whatever it gains comes after all of them. So wherever a run
+is interrupted, no device has more rights than it had before or will have afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from wesher.common.rpc.protocol import Apply, CutOffGuests, FilterExit, Guest, RememberGuests, ServeGuests
+from wesher.owner.changes.exits import ExitChange
+from wesher.owner.changes.hubs import HubChange
+from wesher.owner.changes.plan import Plan
+
+
+class Step(NamedTuple):
+    """The `requests` for each node, which all get theirs at the same time. The user sees that as `activity`."""
+
+    activity: str
+    requests: Mapping[str, Sequence[object]]
+
+
+def record_guests(plan: Plan) -> Step:
+    """Return the step in which the nodes record the file's guests, and the revocations that they have missed.
+
+    It precedes all others, so that a guest which gets a new key still has its address if the run is interrupted.
+    """
+    history = plan.fleet.guest_history
+    requests: dict[str, list[object]] = {}
+    for name, facts in plan.fleet.facts.items():
+        if facts.is_container:
+            continue
+        retirement = history.find_missed_revocations(facts, plan.file.inventory)
+        if retirement.keys or retirement.addresses:
+            requests.setdefault(name, []).append(retirement)
+        if guests := history.list_unrecorded(facts, plan.file.inventory):
+            requests.setdefault(name, []).append(RememberGuests(guests=tuple(guests)))
+    return Step("recording the guests", requests)
+
+
+def withdraw_guests(plan: Plan) -> Step:
+    """Return the step in which the hubs cut off the guests that must go, and restrict those that stay."""
+    requests: dict[str, list[object]] = {}
+    for name, hub in plan.hubs.items():
+        # Cutting off comes first, because that request needs the least, not even room on the disk.
+        if leaving := list_leaving(hub, plan.spared[name]):
+            keys = tuple(guest.public_key for guest in leaving if guest.public_key)
+            requests.setdefault(name, []).append(CutOffGuests(keys=keys))
+        if restriction := make_restriction(hub, plan.spared[name]):
+            requests.setdefault(name, []).append(restriction)
+    return Step("cutting off guests", requests)
+
+
+def list_leaving(hub: HubChange, spared: Collection[Guest]) -> list[Guest]:
+    """Return the guests that a hub serves for the file, and has to cut off before the settings change."""
+    staying_keys = {guest.public_key for guest in (*hub.staying, *spared)}
+    return [guest for guest in hub.facts.guests if guest.is_from_file and guest.public_key not in staying_keys]
+
+
+def make_restriction(hub: HubChange, spared: Collection[Guest]) -> ServeGuests | None:
+    """Return the request, if any, that takes a subnet, names, an exit or time from the guests that stay."""
+    interface = hub.facts.guest_interface
+    if interface is None or interface.is_dormant:
+        return None
+
+    # `hub.staying` has each guest with only the rights that it keeps, so one that loses any differs from today's.
+    restricted = set(hub.staying).difference(hub.facts.guests)
+    spared_by_key = {guest.public_key: guest for guest in spared}
+    if all(guest.public_key in spared_by_key for guest in restricted):
+        return None
+
+    guests = {guest.public_key: guest for guest in hub.connected} | spared_by_key  # the spared keep all their rights
+    return replace(hub.wanted, net=interface.net, port=interface.port, guests=tuple(guests.values()))
+
+
+def restrict_exits(exits: Mapping[str, ExitChange]) -> Step:
+    """Return the step in which the exit nodes that let too much through close that."""
+    requests = {hub: [FilterExit(exit_filter=change.closing)] for hub, change in exits.items() if change.closing}
+    return Step("restricting its exit", requests)
+
+
+def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
+    """Return the requests that create the interfaces whose networks are about to be advertised, and stop those whose
+    networks are about to be routed to another hub."""
+    guest_nets = [served.net for served in plan.file.inventory.guest_nets.values()]
+    requests = {}
+    for name, hub in plan.hubs.items():
+        interface = hub.facts.guest_interface
+        net = hub.wanted.net
+        if interface and not interface.is_from_file:  # it was set up by hand
+            continue
+
+        if net is None:
+            # The node is to stop serving. That can wait, unless another one takes over its network.
+            if interface and any(interface.net.overlaps(other) for other in guest_nets):
+                requests[name] = hub.wanted
+            continue
+
+        is_started = interface is not None and interface.is_up and interface.net == net
+        accepted_nets = hub.facts.saved_settings.list_subnets("accept-routes")
+        is_routed_to_former_hub = any(net.overlaps(accepted) for accepted in accepted_nets)
+        if not is_started and not is_routed_to_former_hub:
+            # Admit only the guests that can connect already. The others must wait until the settings have changed.
+            requests[name] = replace(hub.wanted, guests=tuple(hub.connected))
+    return requests
+
+
+def configure_node(plan: Plan, name: str, *, may_open: bool) -> Apply:
+    """Return the request that gives a node the settings that it has reviewed."""
+    request = plan.requests[name]
+    return Apply(
+        values=request.values,
+        non_relays=request.non_relays,
+        cut_off=request.cut_off,
+        digest=plan.digests[name] or "",
+        may_open=may_open,
+    )
+
+
+def finish_exits(exits: Mapping[str, ExitChange]) -> Step:
+    """Return the step that gives the exit nodes their final filters, unless closing has done that already."""
+    pending = {hub: change for hub, change in exits.items() if change.wanted != change.closing}
+    return Step("updating its exit", {hub: [FilterExit(exit_filter=change.wanted)] for hub, change in pending.items()})

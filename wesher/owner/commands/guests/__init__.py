@@ -1,3 +1,0 @@
-"""Adding, serving and revoking guests."""
-
-from __future__ import annotations

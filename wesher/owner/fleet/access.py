@@ -1,0 +1,127 @@
+"""Who can reach what across the mesh, by the settings in force. `access`, `why` and the report all read it from here.
+
+Each node's `Policy` says what it lets in. This adds the way there: a node must have a route to a subnet, a hub must
+forward its guest's packets, and the destination must take those from that hub.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from privhelper.addressing import Address, Network
+from wesher.common.config.patterns import NameIndex
+from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Member
+from wesher.common.wording.text import Name
+from wesher.owner.fleet.fleet import Fleet, NodeState
+from wesher.owner.fleet.guests import ServedGuest
+
+
+class Admission(NamedTuple):
+    """The nodes and guests that one of a node's grants admits, if their packets get there."""
+
+    grant: Grant
+    nodes: Sequence[str]
+    guests: Sequence[ServedGuest]
+
+
+def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | None:
+    """Return as whom the `node`, which has this `policy`, judges a guest, or None if it takes no packet from it."""
+    hub, guest = served
+    if guest.is_expired:
+        return None
+    if hub == node:
+        return FromGuest(guest.name.raw)
+    if not guest.is_from_file or guest.address is None:  # it was added by hand, so its hub masquerades it
+        return FromNode(hub)
+    return policy.identify(guest.address, via=hub)
+
+
+def locate(node: NodeState, policy: Policy) -> Network | None:
+    """Return the destination by which the `policy` is asked about the node itself. That is None, unless one of its
+    subnets contains its overlay address, so that a rule for the subnet covers the node too."""
+    if node.address is not None and policy.advertises(node.address):
+        return ip_network(node.address)
+    return None
+
+
+class Access:
+    """Answers for one fleet. Most nodes share their policy with many others, so the answers are kept by policy."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._hubs = {served.via for served in fleet.guests}
+        self._admissions: dict[tuple[Policy, str], list[Admission]] = {}
+
+    @cached_property
+    def everyone(self) -> Mapping[str, Member]:
+        """All members of the mesh, by name. No node lists itself, so the running ones start with a made-up entry."""
+        members = {}
+        for name, node in self._fleet.running.items():
+            signer = node.owners[0] if node.owners else None
+            members[name] = Member(name=Name(name), state="alive", signer=signer)
+        return members | dict(self._fleet.seen)
+
+    @cached_property
+    def _node_names(self) -> NameIndex:
+        """Every name under which a node may connect. Anyone with the cluster key can take one that is in `unsigned`."""
+        names = [*self.everyone, *self._fleet.inventory.nodes]
+        for node in self._fleet.running.values():
+            names += list_unsigned_names(node.unsigned)
+        return NameIndex(sorted(names))
+
+    def list_admissions(self, node: str, policy: Policy) -> Sequence[Admission]:
+        """Return whom each grant of a node with this `policy` admits. The nodes may include that node itself."""
+        key = (policy, node if node in self._hubs else "")  # a hub knows its own guests by other means
+        if key not in self._admissions:
+            self._admissions[key] = self._find_admissions(node, policy)
+        return self._admissions[key]
+
+    def _find_admissions(self, node: str, policy: Policy) -> list[Admission]:
+        guests_by_source: dict[Source, list[ServedGuest]] = {}
+        for served in self._list_candidates(node, policy):
+            if source := identify_guest(served, node, policy):
+                guests_by_source.setdefault(source, []).append(served)
+
+        admissions = []
+        admitted_nodes = policy.list_admitted_nodes(self._node_names)
+        for nodes, (grant, sources) in zip(admitted_nodes, policy.group_by_grant(guests_by_source), strict=True):
+            guests = [served for source in sources for served in guests_by_source[source]]
+            admissions.append(Admission(grant, nodes, guests))
+        return admissions
+
+    def _list_candidates(self, node: str, policy: Policy) -> Sequence[ServedGuest]:
+        """Return the guests that a node might admit. One with rules only admits other hubs' guests if it knows them."""
+        if not policy.is_filtering or node in self._hubs:
+            return self._fleet.guests
+
+        candidates = list(self._masqueraded_guests)
+        for address in policy.guests_by_address:
+            candidates += self._guests_by_address.get(address, ())
+        return candidates
+
+    @cached_property
+    def _masqueraded_guests(self) -> Sequence[ServedGuest]:
+        return [served for served in self._fleet.guests if not served.guest.is_from_file or not served.guest.address]
+
+    @cached_property
+    def _guests_by_address(self) -> Mapping[Address, Sequence[ServedGuest]]:
+        guests: dict[Address, list[ServedGuest]] = {}
+        for served in self._fleet.guests:
+            if served.guest.is_from_file and served.guest.address:
+                guests.setdefault(served.guest.address, []).append(served)
+        return guests
+
+    def lacks_route(self, source: str, gateway: str, subnet: Network) -> bool:
+        """Return whether the node `source` is known not to send its packets for `subnet` to this gateway."""
+        node = self._fleet.nodes.get(source)
+        return node is not None and node.routes is not None and not node.routes.may_route(subnet, gateway)
+
+
+def list_unsigned_names(unsigned: str) -> list[str]:
+    """Return the names in a node's setting `unsigned`."""
+    return sorted(set(unsigned.split(",")) - {"", "all"})

@@ -1,0 +1,154 @@
+"""The result of one survey. `status`, `access`, `why` and `report` display it, and changes/plan.py compares it with the
+mesh file.
+
+It holds what the nodes have said, and any of them may be hostile. The properties draw each conclusion from that once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from privhelper.addressing import Address
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Facts, Health, Member, Running
+from wesher.owner.fleet import census
+from wesher.owner.fleet.endpoints import EndpointCheck
+from wesher.owner.fleet.guest_history import GuestHistory
+from wesher.owner.fleet.guests import ServedGuest, list_served
+from wesher.owner.fleet.members import MemberState
+from wesher.owner.login_path import LoginPath
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """One node, with or without a login.
+
+    in_force   the policy that it runs with, or None if that is unknown
+    routes     the same, or at least its subnets and accepted routes, which a member can report without its rules
+    """
+
+    name: str
+    address: Address | None
+    in_force: Policy | None
+    routes: Policy | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnRecords:
+    """What this computer knows, and no node can hide or change."""
+
+    logins: Collection[str] = ()  # the nodes for which it has one
+    revoked_nodes: Collection[str] = ()  # their keys, in base64
+    revoked_guests: Collection[bytes] = ()
+    is_owner: bool = False
+    guest_keys: Collection[bytes] = ()  # the hubs' public keys, where it has a copy of the private one
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fleet:
+    """The mesh at the time `now`, next to the `file` that describes it. The mappings are by the nodes' names.
+
+    chosen           the nodes with a login that the user has asked about
+    facts            of the nodes that have answered. Of one that has failed otherwise, it is only what root can tell.
+    failures         the error of each node that has failed
+    outsiders        the error of each host whose facts are not those of a node in this mesh
+    members          the selected members that have no login
+    selected_tokens  the patterns of the selected tokens, even of those that have no node at the moment
+
+    A survey only fills in the rest if its command needs that:
+
+    health           the nodes' own checks
+    endpoints        the result of a handshake with each hub
+    login_paths      the connections of this command's logins, as this computer sees them
+    reported_paths   the same, as each node sees its own
+    looked_up        the addresses at which ssh and the guests reach each node
+    """
+
+    file: MeshFile
+    now: float
+    own: OwnRecords = field(default_factory=OwnRecords)
+    chosen: Sequence[str] = ()
+    facts: Mapping[str, Facts] = field(default_factory=dict)
+    failures: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    outsiders: Mapping[str, str] = field(default_factory=dict)
+    members: Sequence[MemberState] = ()
+    selected_tokens: Sequence[str] = ()
+
+    health: Mapping[str, Health] = field(default_factory=dict)
+    endpoints: Mapping[str, EndpointCheck] = field(default_factory=dict)
+    login_paths: Sequence[LoginPath] = ()
+    reported_paths: Mapping[str, LoginPath] = field(default_factory=dict)
+    looked_up: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @property
+    def inventory(self) -> Inventory:
+        return self.file.inventory
+
+    @cached_property
+    def running(self) -> Mapping[str, Running]:
+        return census.list_running(self.facts)
+
+    @cached_property
+    def seen(self) -> Mapping[str, Member]:
+        """The members that any node lists, each in the most alive state in which one does. None of them is revoked."""
+        return {member.name.raw: member for member in census.list_others(self.running.values(), known=())}
+
+    @cached_property
+    def names(self) -> Sequence[str]:
+        """The names of all nodes in the file or in the mesh. They are safe to show."""
+        unlisted = [str(member.name) for name, member in self.seen.items() if name not in self.inventory.nodes]
+        return [*self.inventory.nodes, *unlisted]
+
+    @cached_property
+    def tokens(self) -> Sequence[str]:
+        """The patterns of all tokens that aren't revoked."""
+        return census.list_tokens(self.running.values(), self.inventory)
+
+    @cached_property
+    def unlisted(self) -> Sequence[Member]:
+        """The members that the file has forgotten."""
+        return census.list_unlisted(self.running.values(), self.inventory)
+
+    @cached_property
+    def nodes(self) -> Mapping[str, NodeState]:
+        """The running nodes that have answered, and then the `members`."""
+        nodes = {}
+        for name, node in self.running.items():
+            policy = Policy.of(self.facts[name].settings_in_force)
+            nodes[name] = NodeState(name, node.address, in_force=policy, routes=policy)
+        for state in self.members:
+            nodes[state.name] = NodeState(state.name, state.member.address, state.infer_policy(self.file), state.routes)
+        return nodes
+
+    @cached_property
+    def down(self) -> set[str]:
+        """The nodes that have stopped, and those that we couldn't ask and that the others have lost."""
+        stopped = self.facts.keys() - self.running.keys()
+        lost = {name for name, member in self.seen.items() if member.state != "alive" and name not in self.facts}
+        return stopped | lost
+
+    @cached_property
+    def firewalled(self) -> set[str]:
+        """The nodes whose own firewall keeps the others out."""
+        return {name for name, health in self.health.items() if health.is_firewalled}
+
+    @property
+    def has_dead_endpoint(self) -> bool:
+        return any(check.is_failure for check in self.endpoints.values())
+
+    @cached_property
+    def guests(self) -> Sequence[ServedGuest]:
+        """The guests that any node serves, whether or not the file has them."""
+        return list_served(self.facts)
+
+    @cached_property
+    def guest_history(self) -> GuestHistory:
+        return GuestHistory.pool(self.facts, self.own.revoked_guests)
+
+    def is_in_mesh(self, name: str) -> bool:
+        """Return whether this node has answered, and not another mesh on its host."""
+        return name in self.facts and name not in self.outsiders

@@ -1,0 +1,167 @@
+"""Send the hubs and exit nodes their steps of a plan (changes/steps.py).
+
+A hub that should get its guest-key, and can't, is left waiting. All the rest is applied, and then the command fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from wesher.common.host import clock
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Done, EraseGuestKey, Facts, ServeGuests
+from wesher.common.rpc.sealing import seal
+from wesher.owner import terminal
+from wesher.owner.changes import steps
+from wesher.owner.changes.exits import ExitChange, compare_exits, list_exit_nodes, list_exit_warnings
+from wesher.owner.changes.hubs import HubChange
+from wesher.owner.changes.lockout import LockoutGuard
+from wesher.owner.changes.plan import Plan
+from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.remote.session import Session, read_roots_facts
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError
+from wesher.owner.rollout.guest_keys import GuestKeys
+from wesher.owner.survey.survey import add_paths, find_outsiders
+from wesher.owner.views.plan import describe_closing_exits, describe_waiting
+
+
+def send_step(session: Session, step: steps.Step) -> list[str]:
+    """Send the nodes their requests, even if they have failed otherwise. Return those that have carried them out, and
+    set the others aside."""
+
+    def send(host: Host) -> None:
+        with terminal.track(host.name, step.activity):
+            for request in step.requests[host.name]:
+                host.ask(request, Done, CHANGE_TIMEOUT_S)
+
+    terminal.announce(list(step.requests), step.activity)
+    done, failures = session.try_each(send, step.requests)
+    for name, error in failures.items():
+        session.add_failure(name, error)
+    return list(done)
+
+
+def record_guests(session: Session, plan: Plan) -> None:
+    """Have the nodes record the file's guests. If one fails, show its error and go on, because the others keep the same
+    record."""
+    requests = steps.record_guests(plan).requests
+
+    def send(host: Host) -> None:
+        for request in requests[host.name]:
+            host.ask(request, Done)
+
+    _, failures = session.try_each(send, [name for name in requests if name not in session.failures])
+    for name, error in failures.items():
+        terminal.quote(name, error.lines)
+
+
+class Hubs:
+    """Has the hubs serve what a plan asks for, and hands them their keys.
+
+    `waiting` starts as the plan's, and grows if a key turns out to be unobtainable.
+    """
+
+    def __init__(self, session: Session, plan: Plan) -> None:
+        self._session = session
+        self._plan = plan
+        self._sealed_keys: dict[str, bytes] = {}
+        self.waiting = dict(plan.waiting)
+
+    def obtain_keys(self, keys: GuestKeys) -> None:
+        """Get the private keys that hubs lack, which may take the passphrase, and encrypt each for its recipient."""
+        for name, node_key in self._plan.recipients.items():
+            hub = self._plan.hubs[name]
+            sources = self._plan.fleet.facts if hub.may_fetch_key else {}
+            if hub.missing_key is None:
+                continue
+            try:
+                self._sealed_keys[name] = seal(keys.obtain(hub.missing_key, sources), node_key)
+            except CommandError as error:
+                self.waiting[name] = str(error)
+
+    def prepare(self) -> None:
+        """Start or stop the interfaces whose routes are about to change. Raises CommandError if a hub fails."""
+        self._serve("preparing for guests", steps.prepare_hubs(self._plan))
+
+    def admit(self) -> None:
+        """Have the hubs serve the file's guests, and erase the keys that have moved. Raises CommandError if one of them
+        fails to serve its guests.
+
+        Only this step shows the hubs' warnings, because earlier ones may be about settings that have changed since.
+        """
+        session = self._session
+        plan = self._plan
+        answers = self._serve("updating its guests", {name: hub.wanted for name, hub in plan.hubs.items()})
+        for name, answer in answers.items():
+            terminal.quote(name, answer.warnings)
+
+        # A former hub only erases its key once its heir, the node that takes over, is seen to have it.
+        heirs = {name: hub.heir for name, hub in plan.hubs.items() if hub.heir and hub.wanted.net is None}
+        fresh_facts, _ = session.try_each(read_roots_facts, set(heirs.values()).intersection(session.working))
+        erasures = {}
+        for name, heir in heirs.items():
+            key = plan.file.inventory.guest_nets[heir].key
+            interface = fresh_facts[heir].guest_interface if heir in fresh_facts else None
+            if key and interface and interface.public_key == key:
+                erasures[name] = EraseGuestKey(public_key=key)
+        session.each("erasing the guests' key", lambda host: host.ask(erasures[host.name], Done), erasures)
+
+    def require_done(self, facts: Mapping[str, Facts]) -> None:
+        """Check the hubs' fresh `facts`, and raise CommandError unless they serve what they were told to."""
+        self._session.require(self._plan.hubs, "the guests could not be checked")
+        if self.waiting:
+            raise CommandError(f"the rest is applied, but {describe_waiting(self.waiting)[0]}")
+
+        for name in self._plan.hubs:
+            if any(HubChange.of(self._plan.file, facts[name], clock.wall()).list_changes()):
+                raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
+
+    def _serve(self, activity: str, requests: Mapping[str, ServeGuests]) -> Mapping[str, Done]:
+        """Send each hub its request, with any guest-key that it lacks, and return the answers. Hubs that wait for
+        their key are left out. Raises CommandError if one fails."""
+
+        def send(host: Host) -> Done:
+            request = replace(requests[host.name], sealed_key=self._sealed_keys.get(host.name))
+            return host.ask(request, Done, CHANGE_TIMEOUT_S)
+
+        names = [name for name in requests if name not in self.waiting]
+        answers = self._session.each(activity, send, names)
+        self._session.require(names, "stopped")
+        return answers
+
+
+def finish_exits(session: Session, exits: Mapping[str, ExitChange]) -> None:
+    """Give the exit nodes their final filters. Raises CommandError if one of them fails, or has failed before."""
+    session.require(exits, "stopped")
+    send_step(session, steps.finish_exits(exits))
+    session.require(exits, "stopped")
+
+
+def close_new_addresses(session: Session, file: MeshFile, facts: Mapping[str, Facts], nodes: Collection[str]) -> None:
+    """Have the exit nodes filter the public addresses of these `nodes`, which have just joined, and no others. Raises
+    CommandError if an exit node refuses, or that would cut off one of our logins."""
+    if not list_exit_nodes(file):
+        return
+    outsiders = find_outsiders(session, file.inventory, facts)
+    fleet = add_paths(session, Fleet(file=file, now=clock.wall(), facts=facts, outsiders=outsiders))
+    guard = LockoutGuard(fleet, cut_off=())
+    for finding in list_exit_warnings(file, fleet):
+        terminal.warn(finding.text)
+
+    exits = {}
+    for whole_change in compare_exits(file, fleet, chosen=()):
+        added = [entry for entry in whole_change.wanted.entries if entry.node in nodes]
+        change = replace(whole_change, wanted=whole_change.present.restrict(added))
+        endangered = guard.list_endangered_addresses(change)
+        if endangered:
+            session.add_failure(change.hub, HostError(*map(str, endangered.values())))
+        if change.list_changes():
+            exits[change.hub] = change.sparing(endangered)
+
+    terminal.say(describe_closing_exits(exits))
+    send_step(session, steps.restrict_exits(exits))
+    if any(hub in session.failures for hub in exits):
+        raise CommandError("an exit still lets guests reach the new nodes' public addresses; see: wesher-owner plan")
+    finish_exits(session, exits)  # an address that another node has already closes nothing, but is recorded too

@@ -1,0 +1,110 @@
+"""Give the nodes their settings in turns. Each tries them, and rolls back by itself if they cut it off."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Done
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.changes.plan import Plan
+from wesher.owner.changes.steps import configure_node
+from wesher.owner.changes.turns import choose_turn, list_redundant_groups
+from wesher.owner.fleet.guests import drop_guest_nets
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, Unreachable
+from wesher.owner.rollout.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
+
+
+@dataclass(frozen=True, slots=True)
+class Trials:
+    """Carries out the settings of a plan.
+
+    `may_open` are the nodes whose filtering may be turned off. Each node that keeps its settings is added to `applied`.
+    """
+
+    session: Session
+    plan: Plan
+    may_open: Collection[str]
+    applied: list[str]
+
+    def run(self) -> None:
+        """Change the nodes in turns. Raises CommandError as soon as a turn fails or breaks a tunnel."""
+        session = self.session
+        watch = TunnelWatch.begin(session, session.working)
+        local = [name for name in self.plan.settable if session.hosts[name].login.is_local]
+        remote = [name for name in self.plan.settable if name not in local]
+
+        # Each turn is chosen once the last is over, since nodes may have gone offline.
+        waiting = sorted(remote, key=self._rank)
+        turn_count = 0
+        while waiting:
+            stages = [list(stage) for _, stage in groupby(waiting, key=self._rank)]
+            groups = list_redundant_groups(self.plan.fleet.facts[name] for name in remote if name not in watch.absent)
+            turn = choose_turn(stages, groups, turn_count)
+            waiting = [name for name in waiting if name not in turn]
+            if present := watch.leave_out_absent(turn):
+                self._take_turn(present, watch)
+                turn_count += 1
+
+        if local:  # this computer may be the way to the others, so it is last
+            self._take_turn(local, watch)
+
+    def _rank(self, name: str) -> tuple[bool, bool]:
+        """Return a key that sorts the gateways of new subnets first and, as a tie-break, the hubs.
+
+        Gateways go first, because a node rolls back if it accepts a subnet that nobody advertises.
+        """
+        inventory = self.plan.file.inventory
+        new_subnets = drop_guest_nets(self.plan.nodes[name].added_subnets, inventory)
+        return not new_subnets, name not in inventory.guest_nets  # False sorts first
+
+    def _take_turn(self, turn: Sequence[str], watch: TunnelWatch) -> None:
+        """Change these nodes at the same time, and test the tunnels. Raises CommandError if a node fails, or if the
+        change may have broken a tunnel.
+
+        A node that loses a tunnel can't know why, so it rolls back, and counts as failed. The peer may merely have gone
+        offline at that moment, as a laptop does when it sleeps. If that explains all losses, the failed nodes get the
+        settings again.
+        """
+        self._send_settings(turn)
+        losses = watch.await_recovery(turn, self.applied)
+
+        for _ in range(MAX_RETRIES):
+            failed = [name for name in turn if name in self.session.failures]
+            if not failed or not losses.is_only_sleep:
+                break
+            for name in failed:
+                del self.session.failures[name]
+            self._send_settings(failed)
+            losses = watch.await_recovery(turn, self.applied)
+
+        with reporting_losses(losses):
+            self.session.require(turn, "apply has stopped")
+            if losses.may_be_due_to_change:
+                raise CommandError(
+                    f"stopped after changing {abbreviate_list(turn)}; if the new settings are the cause, apply the "
+                    "previous file again"
+                )
+
+    def _send_settings(self, names: Sequence[str]) -> None:
+        """Have these nodes try their new settings. One that fails is set aside in the session.
+
+        Raises CommandError if we lose the connection to a node, because we then don't know which settings it has.
+        """
+
+        def change(host: Host) -> Done:
+            request = configure_node(self.plan, host.name, may_open=host.name in self.may_open)
+            return host.ask(request, Done, CHANGE_TIMEOUT_S)
+
+        with terminal.noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
+            for name, done in self.session.each("trying its new settings", change, names).items():
+                self.applied.append(name)
+                terminal.quote(name, done.warnings)
+
+            lost = [name for name in names if isinstance(self.session.failures.get(name), Unreachable)]
+            if lost:
+                raise CommandError(f"lost the connection to {abbreviate_list(lost)}")

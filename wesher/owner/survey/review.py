@@ -1,0 +1,99 @@
+"""Make a plan: survey the fleet, compare it with the file, and have each node review its own part."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Final
+
+from wesher.common.config.changes import BY_VARIABLE, Change
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc import protocol
+from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Scope, diff
+from wesher.owner.local.project import Project, Selection
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.survey.survey import add_paths, read_all_facts, survey
+from wesher.owner.views.plan import show_findings, show_review
+
+UNREADABLE_SETTINGS: Final = "it has settings that this wesher-owner cannot read; see: sudo wesher set"
+
+
+def make_plan(
+    project: Project,
+    session: Session,
+    file: MeshFile,
+    selection: Selection,
+    chosen: Collection[str],
+    scope: Scope,
+    *,
+    only_reads: bool = False,
+) -> Plan:
+    """Return the reviewed plan for the `chosen` nodes, to which the session has logged in, and show its warnings.
+
+    A node that objects is set aside in the session. Raises CommandError if an assertion in the file matches no node. A
+    plan that `only_reads` is cheaper to make, but can't be rolled out.
+    """
+    # Any node may know of a guest's revocation.
+    asked = list(session.hosts if file.inventory.guest_nets else selection.logins)
+    if only_reads:
+        facts = read_all_facts(session, file.inventory, asked)
+    else:
+        facts = session.survey(asked, with_statements=True)
+    facts |= session.survey_failed(asked)
+    fleet = add_paths(session, survey(project, session, file, selection, facts))
+
+    plan = diff(fleet, chosen, scope)
+    # If a node has failed, an assertion may be right after all, and name a member that only this node knows. It then
+    # remains an obstacle, but the run can still take access away.
+    for finding in plan.obstacles:
+        if finding.check == IDLE_ASSERTION and not fleet.failures:
+            raise CommandError(finding.text)
+    show_findings(plan)
+
+    plan = review(session, plan)
+    show_review(plan)
+    return plan
+
+
+def review(session: Session, plan: Plan) -> Plan:
+    """Have the nodes check their new settings, and return the plan with their answers.
+
+    A node that refuses them is set aside in the session, and drops out of the plan's `nodes`. So does one that isn't in
+    the mesh, or whose change would cut off one of our logins.
+    """
+    fleet = plan.fleet
+    for name in plan.requests:
+        # Without any owners, a host may get its settings before it joins.
+        if name in fleet.outsiders and fleet.inventory.owners and name not in session.failures:
+            session.add_failure(name, HostError(fleet.outsiders[name]))
+    for name, lockouts in plan.lockouts.items():
+        session.add_failure(name, HostError(*dict.fromkeys(map(str, lockouts))))
+
+    def ask(host: Host) -> protocol.Plan:
+        answer = host.ask(plan.requests[host.name], protocol.Plan, TEST_TIMEOUT_S)
+        present = Settings(dict(answer.present))
+        # Rules that we can't read may be replaced, but not simply dropped.
+        drops_unread_rules = present.is_invalid("allow") and not plan.file.select_policy(host.name).is_filtering
+        if drops_unread_rules or any(variable not in BY_VARIABLE for variable in present):
+            raise HostError(UNREADABLE_SETTINGS)
+        return answer
+
+    answers = session.each("planning", ask, plan.requests)
+
+    # The digest is for the change as the node sees it now, so that is the one to show. Its new values are the file's,
+    # whatever the node says.
+    nodes = {}
+    for name, answer in answers.items():
+        values = dict(plan.requests[name].values)
+        present = dict(answer.present)
+        changes = [Change(BY_VARIABLE[variable], old, values.get(variable, "")) for variable, old in present.items()]
+        if changes:
+            nodes[name] = NodeChange.of(fleet.facts[name].saved_settings, changes)
+
+    digests = {name: answer.digest for name, answer in answers.items()}
+    remarks = {name: answer.warnings for name, answer in answers.items()}
+    return replace(plan, nodes=nodes, digests=digests, remarks=remarks)

@@ -1,0 +1,198 @@
+"""Ask the nodes about themselves, and return a `Fleet`.
+
+`survey` reads what every command needs. The other functions each add what only some do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from wesher.common.config.patterns import PatternIndex
+from wesher.common.host import clock
+from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.protocol import Facts, GetHealth, Health
+from wesher.owner.changes.exits import list_exit_nodes
+from wesher.owner.fleet import census
+from wesher.owner.fleet.endpoints import report_missing_hub
+from wesher.owner.fleet.fleet import Fleet, OwnRecords
+from wesher.owner.fleet.members import list_members_without_login
+from wesher.owner.local.key_copies import KeyCopies
+from wesher.owner.local.project import Project, Selection, list_logins
+from wesher.owner.remote import paths
+from wesher.owner.remote.session import Session, check_mesh, read_facts, require_running
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.survey.endpoints import check_endpoints
+from wesher.owner.survey.inquiry import check_members
+from wesher.owner.views.members import quote_unsigned
+
+_MIN_WITNESSES: Final = 4
+_MAX_LISTED_MEMBERS: Final = 4096
+"""In all the witnesses' answers together. In a mesh of up to 64 nodes, every node is thus a witness."""
+
+
+def read_all_facts(session: Session, inventory: Inventory, names: Collection[str]) -> dict[str, Facts]:
+    """Return the facts of these nodes, for a command that only reads. Those that fail are set aside.
+
+    Each node knows every member, so their full answers would grow with the square of the mesh. Only the hubs and a few
+    other *witnesses* give those. The rest merely count the members with which all is well, and are asked again if that
+    count shows that they know others than the witnesses do.
+    """
+    working = [name for name in names if name not in session.failures]
+    witness_count = max(_MIN_WITNESSES, _MAX_LISTED_MEMBERS // max(len(working), 1))
+    witnesses = {*inventory.guest_nets, *working[:witness_count]}
+
+    def read(host: Host) -> Facts:
+        is_witness = host.name in witnesses
+        return read_facts(host, with_statements=is_witness, is_brief=not is_witness)
+
+    facts = session.each("reading its state", read, working)
+    while True:
+        nodes = census.list_running(facts)
+        alive = {member.name.raw for member in census.list_others(nodes.values(), ()) if member.state == "alive"}
+        alive.update(name for name in witnesses if name in nodes)
+
+        doubtful = []
+        for name, node in nodes.items():
+            mentioned = {name, *(member.name.raw for member in node.members)}
+            expected_count = len(alive) - len(mentioned & alive)
+            if name not in witnesses and node.omitted_members not in (0, expected_count):
+                doubtful.append(name)
+        if not doubtful:
+            return facts
+
+        # The next witnesses may settle the doubts about the others, so ask only a few at a time.
+        batch = doubtful[: max(witness_count, len(witnesses))]
+        witnesses.update(batch)
+        answers = session.each("reading its state", read, batch)
+        facts = {name: answers.get(name, node) for name, node in facts.items() if name not in session.failures}
+
+
+def read_running_facts(session: Session, inventory: Inventory) -> dict[str, Facts]:
+    """Like `read_all_facts` for the session's hosts, but also set aside those on which this mesh's node isn't
+    running."""
+    facts = {}
+    for name, node in read_all_facts(session, inventory, session.hosts).items():
+        try:
+            require_running(node)
+            check_mesh(session.hosts[name], node, inventory)
+        except HostError as error:
+            session.add_failure(name, error)
+        else:
+            facts[name] = node
+    return facts
+
+
+def survey(
+    project: Project, session: Session, file: MeshFile, selection: Selection, facts: Mapping[str, Facts]
+) -> Fleet:
+    """Return the fleet of which the nodes have given these `facts`, after asking the selected members without a login.
+
+    Raises CommandError if a word of the `selection` matches nothing.
+    """
+    inventory = file.inventory
+    logins = list_logins(inventory)
+    nodes = census.list_running(facts)
+    members = list_members_without_login(inventory, nodes.values(), logins)
+    tokens = census.list_tokens(nodes.values(), inventory)
+    selection.check([*logins, *members, *tokens], inventory.guests)
+    quote_unsigned(nodes)
+
+    patterns = PatternIndex([(selection.patterns, True)])
+    selected = [member for name, member in members.items() if patterns.find(name) and selection.is_affected(name)]
+    return Fleet(
+        file=file,
+        now=clock.wall(),
+        own=_read_own_records(project, inventory),
+        chosen=selection.chosen,
+        facts=facts,
+        failures={name: error.lines for name, error in session.failures.items()},
+        outsiders=find_outsiders(session, inventory, facts),
+        members=check_members(session, file, nodes, selected, selection.waived),
+        selected_tokens=[token for token in tokens if overlaps(selection.patterns, token)],
+    )
+
+
+def _read_own_records(project: Project, inventory: Inventory) -> OwnRecords:
+    copies = KeyCopies.find(project.key, inventory)
+    return OwnRecords(
+        logins=list_logins(inventory).keys(),
+        revoked_nodes=project.list_revoked_nodes(inventory),
+        revoked_guests=project.list_revoked_guests(inventory),
+        is_owner=copies is not None,
+        guest_keys=[key for key in inventory.serving_keys if copies and copies.has(key)],
+    )
+
+
+def find_outsiders(session: Session, inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, str]:
+    """Return the error of each host whose `facts` are not those of a node in the inventory's mesh."""
+    errors = {}
+    for name, node in facts.items():
+        try:
+            check_mesh(session.hosts[name], node, inventory)
+        except HostError as error:
+            errors[name] = str(error)
+    return errors
+
+
+def add_paths(session: Session, fleet: Fleet) -> Fleet:
+    """Return the fleet with the paths of our logins and, if it has an exit node, the nodes' public addresses."""
+
+    def look_up(host: Host) -> list[str]:
+        """Return the addresses at which ssh and any guests reach a host. A server in a cloud doesn't know them."""
+        names = [host.configuration.get("hostname", "")]
+        if served := fleet.inventory.guest_nets.get(host.name):
+            names.append(served.endpoint.host)
+        return [address for name in names if name for address in paths.look_up(name)]
+
+    looked_up: dict[str, list[str]] = {}
+    if list_exit_nodes(fleet.file):
+        looked_up, _ = session.try_each(look_up, session.hosts)
+
+    return replace(
+        fleet,
+        login_paths=list(session.observe_paths().values()),
+        reported_paths={name: host.reported_path for name, host in session.hosts.items() if host.reported_path},
+        looked_up=looked_up,
+    )
+
+
+def add_health(session: Session, fleet: Fleet, selection: Selection) -> Fleet:
+    """Return the fleet with the chosen nodes' own checks, and a test of the selected hubs' endpoints."""
+    inventory = fleet.inventory
+    ask = partial(Host.ask, request=GetHealth(), kind=Health, timeout_s=TEST_TIMEOUT_S)
+    health = session.each("checking its health", ask, [name for name in fleet.chosen if name in fleet.running])
+
+    hubs = [name for name in inventory.guest_nets if matches(selection.patterns, name)]
+    endpoints = check_endpoints(session, inventory, hubs)
+    # A hub that was revoked keeps its guests in the file.
+    for name in endpoints.keys() - inventory.nodes.keys() - {state.name for state in fleet.members}:
+        endpoints[name] = report_missing_hub(inventory, name)
+
+    failures = {name: error.lines for name, error in session.failures.items()}
+    return replace(fleet, health=health, endpoints=endpoints, failures=failures)
+
+
+def survey_health(
+    project: Project,
+    file: MeshFile,
+    selection: Selection,
+    restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
+) -> Fleet:
+    """Log in, and return the fleet as `status` and `report` show it. `restrict` filters the nodes' facts first.
+
+    A chosen node that fails is among the fleet's `failures`. Raises CommandError if any other does. We log in to such
+    nodes if the `selection` only has members without a login, in order to ask about those.
+    """
+    with project.open_session() as session:
+        session.log_in(selection.logins)
+        facts = restrict(file.inventory, read_all_facts(session, file.inventory, session.hosts))
+        fleet = add_health(session, survey(project, session, file, selection, facts), selection)
+
+        for name in selection.chosen:
+            session.failures.pop(name, None)  # the fleet shows it, so the session needn't
+        session.require(selection.logins, "the status is incomplete")
+    return fleet

@@ -1,0 +1,323 @@
+"""The answer of `access`: a row for each rule in force, with the nodes and guests that it lets through."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+from wesher.common.config.expiry import format_expiry
+from wesher.common.config.options import join_ports
+from wesher.common.config.patterns import PatternIndex
+from wesher.common.policy.grants import Target
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Member
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.fleet.access import Access, Admission, list_unsigned_names, locate
+from wesher.owner.fleet.drift import find_deviations, list_setting_drift
+from wesher.owner.fleet.fleet import Fleet, NodeState
+from wesher.owner.fleet.guests import drop_guest_nets, find_expiry_problem
+from wesher.owner.views import firewalls
+from wesher.owner.views.effects import GroupNames
+from wesher.owner.views.exits import ExitView
+from wesher.owner.views.members import describe_members, members_to_json
+
+_MAX_NAMES: Final = 400  # in one cell
+
+
+class Permission(NamedTuple):
+    """Whom one access rule of a node admits, and to what. The fields are those of --json."""
+
+    node: str
+    destination: str | None
+    ports: str | None
+    rule: str | None  # None if the node has no rules, and "none" if they admit nobody
+    admits: Sequence[str]
+    subnets: Sequence[str]  # that a rule without a destination opens too
+    unrouted: Sequence[str] = ()  # the nodes that it names, but that have no route to its destination or `subnets`
+
+    @property
+    def row(self) -> tuple[str, ...]:
+        """The cells of its row in the table."""
+        if self.rule == "none":
+            return self.node, "", "none", "none", "nobody"
+
+        if self.destination:
+            destination = self.destination
+        elif self.subnets:
+            destination = f"itself, {', '.join(self.subnets)}"
+        else:
+            destination = ""
+
+        admitted = abbreviate_list(self.admits, _MAX_NAMES) or "nobody yet"
+        if self.unrouted:
+            admitted += f"; no route to the subnet: {abbreviate_list(self.unrouted, _MAX_NAMES)}"
+        return self.node, destination, self.ports or "all", self.rule or "no rules: wide open", admitted
+
+
+class Destination(NamedTuple):
+    """What some rows are about: one node, or all the `nodes` of a token that have the same `policy`."""
+
+    label: str
+    policy: Policy
+    nodes: Sequence[NodeState]
+
+    @property
+    def names(self) -> list[str]:
+        return [node.name for node in self.nodes]
+
+
+def list_destinations(fleet: Fleet) -> list[Destination]:
+    """Return the chosen nodes, and then the members without a login, as far as their rules are known."""
+    destinations = []
+    for name in fleet.chosen:
+        node = fleet.nodes.get(name)
+        if node and node.in_force:
+            destinations.append(Destination(name, node.in_force, [node]))
+
+    groups: dict[str, dict[Policy, list[NodeState]]] = {}
+    for state in fleet.members:
+        node = fleet.nodes[state.name]
+        if node.in_force:
+            groups.setdefault(state.label, {}).setdefault(node.in_force, []).append(node)
+    for label, nodes_by_policy in groups.items():
+        for policy, nodes in nodes_by_policy.items():
+            is_token = label.endswith("*")
+            examples = f" ({abbreviate_list([Name(node.name) for node in nodes], 3)})" if is_token else ""
+            destinations.append(Destination(f"{label}{examples}", policy, nodes))
+    return destinations
+
+
+class AccessView:
+    """Collects the rows of the table, and a sentence for each port that the user has asked about.
+
+    Only the devices that match the `patterns` are shown as sources. `word` is the value of --from that these stand for,
+    or "" if it wasn't given.
+    """
+
+    def __init__(self, fleet: Fleet, word: str, patterns: Sequence[str]) -> None:
+        self._fleet = fleet
+        self._word = word
+        self._patterns = PatternIndex([(patterns, True)])
+        self._access = Access(fleet)
+        self._groups = GroupNames(fleet.inventory)
+        self._guests = [served for served in fleet.guests if self._patterns.find(served.guest.name.raw)]
+        self._exits = ExitView(fleet.facts, self._guests)
+
+        self._destinations: list[Destination] = []
+        self._permissions: list[Permission] = []
+        self._answers: list[str] = []
+        self._guest_labels: dict[tuple[object, ...], list[str]] = {}
+
+    def add(self, destination: Destination, ports: Sequence[int | None]) -> None:
+        """Add who can reach these ports of the destination. None stands for all of them."""
+        self._destinations.append(destination)
+        # If a hub has failed, its guests are missing, and a port could wrongly be called closed.
+        knows_all_guests = self._fleet.failures.keys().isdisjoint(self._fleet.inventory.guest_nets)
+
+        added: list[Permission] = []
+        for port in ports:
+            permissions = list(self._list_permissions(destination, port))
+            added += [permission for permission in permissions if permission not in added]
+            if port is not None and knows_all_guests:
+                self._answers.append(self._describe_port(destination, port, permissions))
+                self._answers += self._exits.describe_port(destination.names, port)
+        self._permissions += added
+
+    def _list_permissions(self, destination: Destination, port: int | None) -> Iterator[Permission]:
+        """Yield a permission for each of the destination's rules or, given a `port`, for each that opens that on the
+        node itself. With --from, a rule is left out if it names none of those devices."""
+        policy = destination.policy
+        node = destination.nodes[0]
+        if not policy.grants and not port and not self._word:
+            yield Permission(destination.label, None, None, "none", admits=[], subnets=[])
+
+        addresses = [ip_network(node.address) for node in destination.nodes if node.address]
+        own_peers = self._list_own_peers(node.name)
+        for admission in self._access.list_admissions(node.name, policy):
+            target = admission.grant.target
+            if port and not (target.applies_to(locate(node, policy)) and target.intersect(Target.at(port))):
+                continue
+
+            # A rule without a destination opens the whole node, and the subnets behind it. A question about one port
+            # concerns the node alone.
+            subnets = []
+            if target.destination is None and not port:
+                subnets = drop_guest_nets(policy.subnets, self._fleet.inventory)
+
+            peers = self._label_peers(admission.nodes, destination, own_peers)
+            routed_subnets = [target.destination] if target.destination and not port else subnets
+            unrouted = {}
+            if routed_subnets:
+                unrouted = {name: peers[name] for name in peers if self._lacks_route(name, destination, routed_subnets)}
+            if target.destination is None:  # they still reach the node itself
+                admitted = list(peers.values())
+            else:
+                admitted = [label for name, label in peers.items() if name not in unrouted]
+
+            reached = [target.destination] if target.destination else [*addresses, *subnets]
+            admitted += self._label_guests(admission, node.name, reached)
+            if self._word and not admitted and not unrouted:
+                continue
+
+            yield Permission(
+                node=destination.label,
+                destination=str(target.destination) if target.destination else None,
+                ports=None if target.has_all_ports else join_ports(target.ports),
+                rule=self._groups.describe(admission.grant.names) if policy.is_filtering else None,
+                admits=admitted,
+                subnets=[str(subnet) for subnet in subnets],
+                unrouted=list(unrouted.values()),
+            )
+
+    def _lacks_route(self, source: str, destination: Destination, subnets: Sequence[Network]) -> bool:
+        """Return whether the node `source` has a route to none of the `subnets` through the destination."""
+        gateways = destination.names
+        return all(self._access.lacks_route(source, gateway, subnet) for gateway in gateways for subnet in subnets)
+
+    @cached_property
+    def _peers_of_mesh(self) -> Mapping[str, str]:
+        """What to show for each node among the sources, going by what all nodes say about it."""
+        return self._label_members(self._access.everyone.values())
+
+    def _list_own_peers(self, name: str) -> Mapping[str, str]:
+        """Like `_peers_of_mesh`, going by what the node `name` says, if we have asked it."""
+        node = self._fleet.running.get(name)
+        if node is None or (node.omitted_members and not node.members and not node.unsigned):
+            return self._peers_of_mesh
+
+        # Anyone with the cluster key can join under a name in `unsigned`, so show what that would give access to.
+        members = {name: Member(name=Name(name), state="left") for name in list_unsigned_names(node.unsigned)}
+        members |= {member.name.raw: member for member in node.members}
+        own_peers = self._label_members(members.values())
+        if not node.omitted_members:
+            return own_peers
+        return {name: label for name, label in self._peers_of_mesh.items() if name not in members} | own_peers
+
+    def _label_members(self, members: Collection[Member]) -> dict[str, str]:
+        """Return what to show for those of the members that are among the sources. One that is offline counts, because
+        it has its rights again when it returns."""
+        labels = {}
+        for member in members:
+            if member.state != "revoked" and self._patterns.find(member.name.raw):
+                is_unapproved = self._fleet.inventory.owners and not member.signer and member.state != "absent"
+                labels[member.name.raw] = f"{member.name} (not approved)" if is_unapproved else str(member.name)
+        return labels
+
+    def _label_peers(self, names: Sequence[str], destination: Destination, peers: Mapping[str, str]) -> dict[str, str]:
+        """Return what to show for those of the admitted `names` that are the destination's `peers`. A node is not its
+        own peer, but the nodes of a token are each other's."""
+        own_name = destination.nodes[0].name if len(destination.nodes) == 1 else None
+        return {name: peers[name] for name in names if name in peers and name != own_name}
+
+    def _label_guests(self, admission: Admission, node: str, reached: Sequence[Network]) -> list[str]:
+        """Return what to show for those of the admitted guests that are among the sources, and whose hub forwards their
+        packets to one of the `reached` networks."""
+        routed_reaches = set()
+        for reach in self._reaches:
+            if any(network.overlaps(other) for network in reach for other in reached):
+                routed_reaches.add(reach)
+
+        # Nodes that have the same policy share their admissions, and usually the answer.
+        key = id(admission), frozenset(routed_reaches)
+        if key not in self._guest_labels:
+            labels = []
+            for hub, guest in admission.guests:
+                if guest.reach in routed_reaches and self._patterns.find(guest.name.raw):
+                    labels.append(f"{guest.name} (its own guest)" if hub == node else f"{guest.name} (guest of {hub})")
+            self._guest_labels[key] = labels
+        return self._guest_labels[key]
+
+    @cached_property
+    def _reaches(self) -> Collection[tuple[Network, ...]]:
+        return {served.guest.reach for served in self._guests}
+
+    def _describe_port(self, destination: Destination, port: int, permissions: Sequence[Permission]) -> str:
+        """Return a sentence that says who can reach one port."""
+        subject = f"Port {port} of {destination.label}"
+        if port in self._own_ports:
+            return f"{subject} is one of wesher's own, to which no access rule applies."
+
+        names = dict.fromkeys(name for permission in permissions for name in permission.admits)
+        admitted = abbreviate_list(list(names), _MAX_NAMES)
+        if not admitted:
+            return f"{subject} is closed to {self._word or 'all other nodes'}."
+
+        facts = self._fleet.facts.get(destination.label)
+        if facts and facts.ingress and (dropping := facts.ingress.list_dropping(port)):
+            return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
+        return f"{subject} is open to {admitted}."
+
+    @cached_property
+    def _own_ports(self) -> Collection[int]:
+        """The ports that wesher itself uses. All nodes have the same two."""
+        return {port for facts in self._fleet.facts.values() for port in facts.saved_settings.own_ports}
+
+    def to_json(self) -> dict[str, object]:
+        names = {name for destination in self._destinations for name in destination.names}
+        return {
+            "rules": [permission._asdict() for permission in self._permissions],
+            "exits": [access._asdict() for access in self._exits.list_access(names)],
+            "members": members_to_json(self._fleet.members),
+            "errors": {name: " ".join(lines) for name, lines in self._fleet.failures.items()},
+        }
+
+    def describe(self) -> list[terminal.Shown]:
+        """Return a summary, the table of permissions, the members without a login, and the notes about guests."""
+        parts: list[terminal.Shown] = list(self._answers)
+        is_all_closed = not self._permissions and not self._fleet.failures  # a node that has failed may have open ports
+        if not parts and self._word and self._destinations and is_all_closed:
+            labels = abbreviate_list([destination.label for destination in self._destinations])
+            place = " in the mesh" if any(served.guest.has_exit for served in self._guests) else ""
+            parts.append(f"No port of {labels} is open to {self._word}{place}.")
+        if parts and self._permissions:
+            parts.append("")
+
+        rows = [permission.row for permission in self._permissions]
+        parts.append(terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), rows))
+        parts += describe_members(self._fleet)
+
+        names = {name for destination in self._destinations for name in destination.names}
+        if exit_rows := [access.row for access in self._exits.list_access(names)]:
+            parts += ["", terminal.Table(("NODE", "PUBLIC ADDRESS", "PORTS", "THROUGH", "OPEN TO"), exit_rows)]
+
+        filtering = [destination for destination in self._destinations if not destination.policy.is_wide_open]
+        filtering_names = [name for destination in filtering for name in destination.names]
+        notes = [*self._exits.list_notes(filtering_names, self._fleet.inventory), *self._list_guest_notes()]
+        if notes:
+            parts += ["", *notes]
+        return parts
+
+    def _list_guest_notes(self) -> Iterator[str]:
+        """Yield, for each hub, when its guests expire, and that root on it can pose as them."""
+        inventory = self._fleet.inventory
+        for hub in dict.fromkeys((*inventory.guest_nets, *(served.via for served in self._guests))):
+            guests = [served.guest for served in self._guests if served.via == hub]
+            if expired := [guest.name for guest in guests if guest.is_expired]:
+                yield f"The access of {abbreviate_list(expired, _MAX_NAMES)} has expired."
+            for guest in guests[:_MAX_NAMES]:
+                if guest.expires_at is not None and not guest.is_expired:
+                    yield f"The access of {guest.name} expires at {format_expiry(guest.expires_at)}."
+
+            # This matters if --from selects one of the hub's guests, or the hub itself.
+            if guests or (self._patterns.find(hub) and inventory.list_guests_of(hub)):
+                yield f"Root on {hub} can pose as any guest that it serves."
+
+
+def show_caveats(fleet: Fleet) -> None:
+    """Warn of whatever may make the rights in the table differ from what devices really reach."""
+    chosen_facts = {name: fleet.facts[name] for name in fleet.chosen if name in fleet.running}
+    for name, facts in chosen_facts.items():
+        node = fleet.running[name]
+        if text := find_deviations(fleet.inventory, name, node).get("unsigned"):
+            terminal.warn(text)
+        if node.guests and not {"guests", "accept-routes"}.isdisjoint(list_setting_drift(fleet.file, facts)):
+            terminal.warn(f"the guests of {name}, or their gateways, differ from the file; see: wesher-owner plan")
+
+    for hub in fleet.inventory.guest_nets:
+        if hub in fleet.facts and (text := find_expiry_problem(fleet.inventory, fleet.facts[hub])):
+            terminal.warn(text)
+    firewalls.quote_closed_ports(fleet.file, chosen_facts, with_notes=True)

@@ -1,0 +1,110 @@
+"""What a new mesh file changes apart from the nodes' settings, as rows for `plan --against`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from privhelper.addressing import Network
+from wesher.common.config.changes import BY_VARIABLE
+from wesher.common.config.options import join_ports
+from wesher.common.mesh_file.parser import ALLOW, MeshFile
+from wesher.owner.changes.comparison import list_kinds_of_node
+from wesher.owner.fleet.guest_routes import describe_new_subnets, select_guest_routes
+from wesher.owner.views.effects import WIDE_OPEN
+
+
+class Difference(NamedTuple):
+    """A row of the table. The fields are those of --json."""
+
+    what: str
+    old: str
+    new: str
+
+
+def compare_resets(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
+    """Yield a row for each reset that only one of the two files has, with the nodes that it applies to.
+
+    A reset is a setting with an empty value. It undoes whatever has been set by hand, whereas a setting that the file
+    doesn't mention is left alone.
+    """
+    labels_by_reset: dict[tuple[str, bool], list[str]] = {}  # a label describes nodes, such as "db1" or "other web*"
+    for label, pattern in list_kinds_of_node(old, new).items():
+        before = old.select_written(pattern)
+        after = new.select_written(pattern)
+        for variable in sorted(before.keys() ^ after.keys()):
+            if not before.get(variable) and not after.get(variable):
+                labels_by_reset.setdefault((variable, variable in after), []).append(label)
+
+    for (variable, is_added), labels in labels_by_reset.items():
+        what = f"{BY_VARIABLE[variable].name} of {', '.join(labels)}"
+        reset = f"reset, so {WIDE_OPEN}" if variable == ALLOW else "reset to its default"
+        yield Difference(what, "left as it is", reset) if is_added else Difference(what, reset, "left as it is")
+
+
+def compare_guest_routes(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
+    """Yield a row for each change to the routes of guests, and then a row for each new access to a subnet.
+
+    Guests with the same change share a row. Only the guests that are in both files are compared.
+    """
+    old_routes = _select_all_routes(old)
+    new_routes = _select_all_routes(new)
+    old_names_by_key = {entry.public_key: name for name, entry in old.inventory.guests.items()}
+
+    guests_by_route_change: dict[tuple[str, str], list[str]] = {}
+    guests_by_new_access: dict[str, list[str]] = {}
+    for name, entry in new.inventory.guests.items():
+        before = old_routes.get(old_names_by_key.get(entry.public_key, name))
+        after = new_routes[name]
+        if before is None or before == after:  # it is new, or unchanged
+            continue
+
+        if set(before) != set(after) and not entry.has_exit:  # a guest with an exit node routes everything anyway
+            route_change = _format_networks(before), _format_networks(after)
+            guests_by_route_change.setdefault(route_change, []).append(name)
+        for new_access in describe_new_subnets(new, name, before, after):
+            guests_by_new_access.setdefault(new_access, []).append(name)
+
+    for (old_text, new_text), names in guests_by_route_change.items():
+        yield Difference(f"routes to edit on {', '.join(names)}", old_text, new_text)
+    for new_access, names in guests_by_new_access.items():
+        yield Difference(f"access of {', '.join(names)}", "-", f"opens {new_access}")
+
+
+def _select_all_routes(file: MeshFile) -> dict[str, tuple[Network, ...]]:
+    routes: dict[str, tuple[Network, ...]] = {}
+    for hub in file.inventory.guest_nets:
+        routes |= select_guest_routes(file, hub)
+    return routes
+
+
+def _format_networks(networks: Sequence[Network]) -> str:
+    return ", ".join(sorted(map(str, networks)))
+
+
+def compare_public(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
+    """Yield the changes to the nodes' public ports and addresses."""
+    for label, pattern in list_kinds_of_node(old, new).items():
+        old_ports = old.select_public_ports(pattern)
+        new_ports = new.select_public_ports(pattern)
+        if old_ports != new_ports:
+            yield Difference(
+                f"public-ports of {label}", join_ports(old_ports) or "none", join_ports(new_ports) or "none"
+            )
+
+    old_addresses = old.public_addresses
+    new_addresses = new.public_addresses
+    for name in {**old_addresses, **new_addresses}:
+        before = ", ".join(map(str, old_addresses.get(name, ()))) or "-"
+        after = ", ".join(map(str, new_addresses.get(name, ()))) or "-"
+        if before != after:
+            yield Difference(f"public-addresses of {name}", before, after)
+
+
+def compare_addresses(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
+    """Yield the changes to the nodes' fixed overlay addresses."""
+    for name in {**old.inventory.addresses, **new.inventory.addresses}:
+        before = old.inventory.addresses.get(name, "-")
+        after = new.inventory.addresses.get(name, "-")
+        if before != after:
+            yield Difference(f"address of {name}", str(before), str(after))

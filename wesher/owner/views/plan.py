@@ -1,0 +1,184 @@
+"""A plan as the user sees it, in `plan` and before the question of `apply`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from wesher.common.findings import Severity
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.changes.exits import ExitChange
+from wesher.owner.changes.hubs import GuestChange, HubChange
+from wesher.owner.changes.plan import Plan
+from wesher.owner.changes.steps import list_leaving, make_restriction
+from wesher.owner.fleet.drift import find_deviations, list_setting_drift
+from wesher.owner.views import firewalls
+from wesher.owner.views.effects import EffectWording, describe_effects, describe_settings
+from wesher.owner.views.guests import describe_adoption
+from wesher.owner.views.members import members_to_json
+
+NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
+
+
+def show_findings(plan: Plan) -> None:
+    """Show the plan's warnings, and how to adopt any guests that were added by hand. Its obstacles become errors."""
+    for finding in plan.findings:
+        if finding.is_quoted:
+            terminal.quote(finding.subjects[0].raw, [finding.text])
+        elif finding.severity is Severity.WARNING:
+            terminal.warn(finding.text)
+
+    for name in plan.requests:
+        hub = HubChange.of(plan.file, plan.fleet.facts[name], plan.fleet.now)
+        if hub.unlisted:
+            terminal.say(*describe_adoption(hub))
+
+
+def show_review(plan: Plan) -> None:
+    """Quote the nodes' own warnings and their closed ports, and say what the containers need."""
+    for name, remarks in plan.remarks.items():
+        terminal.quote(name, remarks)
+    firewalls.quote_closed_ports(plan.file, {name: plan.fleet.facts[name] for name in plan.remarks})
+
+    for name in plan.containers:
+        variables = " ".join(f"{change.option.env_var}={change.new}" for change in plan.nodes[name].changes)
+        terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
+
+
+def describe_plan(plan: Plan) -> list[terminal.Shown]:
+    """Return the plan's effects on access, then its guests and exits, and then its settings."""
+    return terminal.join_paragraphs(
+        describe_effects(plan.nodes, plan.file, [*plan.fleet.names, *plan.fleet.tokens]),
+        _describe_guests(plan),
+        [make_guest_table(plan.exit_changes)],
+        describe_settings(plan.nodes, plan.file.inventory),
+    )
+
+
+def make_guest_table(changes: Sequence[GuestChange]) -> terminal.Table:
+    """Return a table of the changes. Guests of one node that have the same change share a row."""
+    guests_by_change: dict[tuple[str, str], list[str]] = {}
+    for change in changes:
+        guests_by_change.setdefault((change.node, change.change), []).append(change.guest)
+
+    rows = [(node, ", ".join(guests), text) for (node, text), guests in guests_by_change.items()]
+    return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
+
+
+def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
+    """Yield a table of the changes on the hubs, and then what the user should know about them."""
+    inventory = plan.file.inventory
+    yield make_guest_table(plan.guest_changes)
+
+    revoked_keys = plan.fleet.guest_history.revoked_keys
+    cut_off = [
+        guest.name for hub in plan.hubs.values() for guest in hub.missing if guest.public_key not in revoked_keys
+    ]
+    if cut_off:
+        yield (
+            f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
+            "run: wesher-owner revoke NAME"
+        )
+
+    yield from describe_waiting(plan.waiting)
+    for name in plan.recipients:
+        hub = plan.hubs[name]
+        is_new_key = hub.staying or hub.missing_key in plan.scope.new_keys
+        if not is_new_key:
+            yield (
+                f"The devices that know this key will connect to {name} once {inventory.guest_nets[name].endpoint} "
+                "points to it. If a machine that had the key was broken into, decline, and run: wesher-owner guest "
+                f"new-key {name}"
+            )
+
+    # A guest that the command itself adds gets its first configuration, and so has none to edit.
+    affected = {change.guest or change.node for change in plan.guest_changes if change.needs_new_config}
+    outdated = [name for name, entry in inventory.guests.items() if name in affected or entry.via in affected]
+    outdated = [name for name in outdated if name not in plan.scope.edited_guests]
+    if outdated:
+        yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"
+
+
+def describe_waiting(waiting: Mapping[str, str]) -> list[str]:
+    """Return an error for each hub that can't get its guest-key, given the reason for each."""
+    return [f"{name} lacks the guest-key that the devices know, and {reason}" for name, reason in waiting.items()]
+
+
+def describe_withdrawal(plan: Plan) -> terminal.Table:
+    """Return what the hubs take from their guests before any setting changes."""
+    rows = []
+    for name, hub in plan.hubs.items():
+        if leaving := list_leaving(hub, plan.spared[name]):
+            rows.append((name, abbreviate_list([guest.name for guest in leaving], 20), "is cut off"))
+        if make_restriction(hub, plan.spared[name]):
+            rows.append((name, "", "loses the subnets, names, exits and time that the file takes away"))
+    return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
+
+
+def describe_closing_exits(exits: Mapping[str, ExitChange]) -> terminal.Table:
+    """Return what the exit nodes close before any setting changes."""
+    changes = []
+    for change in exits.values():
+        if change.closing:
+            changes += replace(change, wanted=change.closing).list_changes()
+    return make_guest_table(changes)
+
+
+def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collection[str]) -> list[str]:
+    """Warn of each difference from the file that `apply` can't fix, and return the nodes that have any.
+
+    `facts` are those of the nodes to check. The `pending` ones have yet to get their new settings.
+    """
+    deviating = []
+    for name, node in facts.items():
+        if node.running is None:
+            terminal.warn(f"wesher is not running on {name}, so only its saved settings were checked")
+            continue
+
+        deviations = list(find_deviations(plan.file.inventory, name, node.running).values())
+        if HubChange.of(plan.file, node, plan.fleet.now).unlisted:
+            deviations.append(f"{name} has guests that are not in the file")
+        if node.guests_problem:
+            terminal.quote(name, [node.guests_problem])
+            deviations.append(f"the guests of {name} could not be checked")
+
+        # If the rules in force differ from the file although there is nothing left to apply, the saved rules must be
+        # right, and the running wesher hasn't loaded them.
+        has_other_rules = not {"allow", "guests", "accept-routes"}.isdisjoint(list_setting_drift(plan.file, node))
+        if has_other_rules and name not in pending:
+            deviations.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
+
+        for text in deviations:
+            terminal.warn(text)
+        if deviations:
+            deviating.append(name)
+    return deviating
+
+
+def plan_to_json(plan: Plan | None, errors: Mapping[str, object], applied: Collection[str] = ()) -> dict[str, object]:
+    """Return the result of `plan --json` or `apply --json`. There is no `plan` if the command has failed before."""
+    nodes = []
+    guests = []
+    members = []
+    if plan is not None:
+        wording = EffectWording(plan.file, [*plan.fleet.names, *plan.fleet.tokens])
+        for name, change in plan.nodes.items():
+            outcome = {"warnings": plan.remarks[name], "applied": name in applied}
+            nodes.append({"name": name, **wording.to_json(change), **outcome})
+        guests = [change._asdict() for change in (*plan.guest_changes, *plan.exit_changes)]
+        members = members_to_json(plan.fleet.members)
+
+    error_texts = {name: str(error) for name, error in errors.items()}
+    return {"nodes": nodes, "guests": guests, "members": members, "errors": error_texts}
+
+
+def conclude(plan: Plan, path: str) -> None:
+    """Say that the chosen nodes match the file at `path`. Raises CommandError if it has rules, but none runs wesher."""
+    if plan.file.has_rules and not plan.fleet.running:
+        raise CommandError("none of these nodes runs wesher, so no rules were seen in force; see: wesher-owner status")
+    if plan.fleet.chosen:
+        terminal.say(f"These nodes match {path}: {abbreviate_list(plan.fleet.chosen, 20)}")

@@ -1,0 +1,307 @@
+"""The state of each node, as `status` and the report show it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Member
+from wesher.common.wording.text import Colour, Span, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.changes.conflicts import find_retired_key
+from wesher.owner.changes.hubs import list_drift
+from wesher.owner.fleet import census
+from wesher.owner.fleet.drift import find_deviations
+from wesher.owner.fleet.endpoints import Result, name_guests
+from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.guests import find_expiry_problem
+from wesher.owner.fleet.members import Verdict
+from wesher.owner.views.guests import GUEST_HEADINGS, GuestReport
+from wesher.owner.views.members import describe_members, members_to_json
+
+_COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
+_ENDPOINT_COLOURS: Final = {Result.ANSWERS: None, Result.UNCHECKED: Colour.DOUBTFUL, Result.SILENT: Colour.DOUBTFUL}
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """The state of one node. The fields are those of --json (docs/reference/json.md), and None means unknown."""
+
+    name: str
+    state: str
+    login: bool = True
+    address: str | None = None
+    version: str | None = None
+    peers_alive: int | None = None
+    peers: int | None = None
+    rules: int | None = None
+    wide_open: bool | None = None
+    drift: Sequence[str] | None = None
+    problems: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+    @property
+    def row(self) -> tuple[object, ...]:
+        """The node's cells in the table. What is unknown stays empty."""
+        state = Span(self.state, _COLOURS.get(self.state, Colour.WRONG))
+        peers = "" if self.peers is None else f"{self.peers_alive}/{self.peers}"
+        return self.name, state, self.address or "", self.version or "", peers, self._rules_cell, self._file_cell
+
+    @property
+    def _rules_cell(self) -> Span | int | str:
+        if self.wide_open:
+            return Span("wide open", Colour.DOUBTFUL)
+        return "" if self.rules is None else self.rules
+
+    @property
+    def _file_cell(self) -> Span | str:
+        if self.drift is None:
+            return ""
+        if self.drift:
+            return Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL)
+        return "matches"
+
+
+def report_nodes(fleet: Fleet) -> list[NodeReport]:
+    """Return a report for each chosen node with a login. The fleet must have been surveyed with its health."""
+    # If the file has no owners, the nodes should at least agree with each other.
+    expected_owners = frozenset(fleet.inventory.owner_keys)
+    if not expected_owners and fleet.running:
+        [(expected_owners, _)] = Counter(frozenset(node.owners) for node in fleet.running.values()).most_common(1)
+
+    reports = []
+    for name in fleet.chosen:
+        if name in fleet.failures:
+            reports.append(NodeReport(name, "no answer", problems=fleet.failures[name]))
+        elif name in fleet.health:
+            reports.append(_report_running(fleet, name, expected_owners))
+        else:
+            reports.append(_report_stopped(fleet, name))
+    return reports
+
+
+def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes]) -> NodeReport:
+    inventory = fleet.inventory
+    facts = fleet.facts[name]
+    node = fleet.running[name]
+    health = fleet.health[name]
+    has_other_owners = set(node.owners) != set(expected_owners)
+
+    problems = []
+    if has_other_owners and not inventory.owners:  # if the file has owners, the deviations cover this
+        problems.append("its owners differ from those of most nodes")
+    problems += health.problems[: terminal.MAX_REMARKS]
+    if name in inventory.guest_nets:
+        retired_key = find_retired_key(inventory, name, fleet.facts, fleet.guest_history)
+        problems += filter(None, (find_expiry_problem(inventory, facts), retired_key))
+
+    if has_other_owners:
+        state = "other owners"
+    elif problems:
+        state = "problem"
+    else:
+        state = "ok"
+
+    peers = [member for member in census.list_members(node) if member.is_expected]
+    policy = Policy.of(facts.settings_in_force)
+    return NodeReport(
+        name=name,
+        state=state,
+        address=str(node.address),
+        version=facts.version,
+        peers_alive=sum(peer.state == "alive" for peer in peers) + node.omitted_members,
+        peers=len(peers) + node.omitted_members,
+        rules=len(policy.grants) if policy.is_filtering else 0,
+        wide_open=policy.is_wide_open,
+        drift=[*list_drift(fleet.file, facts, fleet.now), *find_deviations(inventory, name, node)],
+        problems=problems,
+        warnings=health.warnings[: terminal.MAX_REMARKS],
+    )
+
+
+def _report_stopped(fleet: Fleet, name: str) -> NodeReport:
+    """Return the report of a node on which wesher isn't running. It has the state in which the others see it."""
+    facts = fleet.facts[name]
+    members = census.chain_members(fleet.running.values())
+    has_failed = any(member.name == facts.name and member.state in ("suspect", "failed") for member in members)
+    return NodeReport(
+        name=name,
+        state="failed" if has_failed else "left",
+        version=facts.version,
+        drift=list_drift(fleet.file, facts, fleet.now),
+        problems=["wesher is not running"],
+    )
+
+
+def report_members(fleet: Fleet) -> list[NodeReport]:
+    """Return a report for each of the fleet's members without a login. Its rules are unknown unless it has answered."""
+    unlisted = {member.name for member in fleet.unlisted}
+    reports = []
+    for state in fleet.members:
+        member = state.member
+        report = NodeReport(
+            name=str(member.name),
+            state=member.state,
+            login=False,
+            address=None if member.address is None else str(member.address),
+            version=member.version,
+        )
+        if member.name in unlisted:
+            problem = "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
+            report = replace(report, problems=[problem])
+        if state.silence is None:
+            report = replace(report, wide_open=state.verdict is Verdict.WIDE_OPEN, drift=state.drift)
+        reports.append(report)
+    return reports
+
+
+def find_subjects(fleet: Fleet, name: str) -> dict[str, set[str]]:
+    """Return the other nodes that each of a node's problems is about, by its text. A problem that names no other node
+    is left out."""
+    health = fleet.health.get(name)
+    if health is None:
+        return {}
+
+    subjects = {}
+    for problem, peers in zip(health.problems[: terminal.MAX_REMARKS], health.subjects, strict=False):
+        if peers:
+            subjects[problem] = {peer.raw for peer in peers}
+    return subjects
+
+
+def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
+    """Return the report with the state "affected" if other nodes are the cause of all its problems, or else
+    unchanged."""
+    peers_by_problem = find_subjects(fleet, report.name)
+    has_local_problem = any(problem not in peers_by_problem for problem in report.problems)
+    if report.state != "problem" or has_local_problem or report.name in fleet.firewalled:
+        return report
+
+    # One possible cause is that all the peers in question are down.
+    if all(peers <= fleet.down for peers in peers_by_problem.values()):
+        return replace(report, state="affected")
+
+    # The other is that each problem involves a firewalled peer. Such a peer blocks incoming traffic but can still send,
+    # so the symptoms show up here. The problems are then replaced with a hint.
+    culprits: set[str] = set()
+    for peers in peers_by_problem.values():
+        if peers.isdisjoint(fleet.firewalled):
+            return report
+        culprits |= peers & fleet.firewalled
+
+    hint = f"its problems all involve {abbreviate_list(sorted(culprits))}, so fix the firewall there first"
+    return replace(report, state="affected", problems=[hint])
+
+
+def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
+    """Return a node's report with whatever keeps its guests from connecting, if it is a hub."""
+    check = fleet.endpoints.get(report.name)
+    if check is None:
+        return report
+
+    guests = name_guests(fleet.inventory, report.name)
+    if report.name in fleet.down:
+        problem = (
+            f"it is down, which cuts off {guests}; to replace it, see docs/guides/phones.md#when-the-hub-is-gone in "
+            "wesher's source"
+        )
+        return replace(report, problems=[problem, *report.problems])
+    if report.state == "no answer":
+        return replace(report, problems=[*report.problems, f"if it is down, that cuts off {guests}"])
+    if check.is_failure:
+        state = "problem" if report.state in ("ok", "affected") else report.state
+        return replace(report, state=state, problems=[check.text, *report.problems])
+    if check.result is Result.SILENT:
+        return replace(report, warnings=[check.text, *report.warnings])
+    return report
+
+
+def status_to_json(fleet: Fleet, reports: Sequence[NodeReport], guests: Sequence[GuestReport]) -> dict[str, object]:
+    endpoints = []
+    for name, check in fleet.endpoints.items():
+        endpoint = fleet.inventory.guest_nets[name].endpoint
+        endpoints.append({"endpoint": str(endpoint), "via": name, "result": check.result, "text": check.text})
+
+    return {
+        "nodes": [asdict(report) for report in reports],
+        "members": members_to_json(fleet.members),
+        "guests": [guest._asdict() for guest in guests],
+        "guest_endpoints": endpoints,
+        "waiting": _list_waiting(fleet),
+    }
+
+
+def describe_status(fleet: Fleet, reports: Sequence[NodeReport], guests: Sequence[GuestReport]) -> list[terminal.Shown]:
+    """Return tables of the nodes, the members without a login, the guests and their endpoints, and then who is waiting
+    for approval."""
+    headings = ("NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE")
+    parts: list[terminal.Shown] = [terminal.Table(headings, [report.row for report in reports if report.login])]
+    parts += describe_members(fleet, ("STATE", "ADDRESS", "VERSION"), _list_member_cells)
+    if guests:
+        parts += ["", terminal.Table(GUEST_HEADINGS, [guest.row for guest in guests])]
+
+    endpoint_rows = []
+    for name, check in fleet.endpoints.items():
+        result = Span(check.result, _ENDPOINT_COLOURS.get(check.result, Colour.WRONG))
+        endpoint_rows.append((fleet.inventory.guest_nets[name].endpoint, name, result))
+    if endpoint_rows:
+        parts += ["", terminal.Table(("GUEST ENDPOINT", "VIA", "HANDSHAKE TEST"), endpoint_rows)]
+
+    # The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked.
+    if waiting := _list_waiting(fleet):
+        parts += [
+            "",
+            f"Waiting for approval: {abbreviate_list(waiting, 32)}",
+            "Anyone with a token can ask, so get the fingerprint from the machine itself, and run:",
+            "    wesher-owner approve NAME FINGERPRINT",
+        ]
+    return parts
+
+
+def _list_member_cells(label: str, members: Sequence[Member]) -> tuple[object, ...]:
+    """Return the state, address and version for one row: that of a single member, or of all that a token admits."""
+    versions = abbreviate_list(sorted({member.version for member in members if member.version}), 2)
+    if label.endswith("*"):
+        return f"{sum(member.is_live for member in members)} alive", "", versions
+    return members[0].state, members[0].address or "", versions
+
+
+def _list_waiting(fleet: Fleet) -> list[str]:
+    """Return the names of the machines that have asked any node for approval, sorted and safe to show."""
+    return sorted({str(applicant.name) for node in fleet.running.values() for applicant in node.applicants})
+
+
+def show_problems(fleet: Fleet, reports: Sequence[NodeReport]) -> None:
+    """Quote each node's problems and warnings, and warn of what `apply` can't fix.
+
+    The nodes whose firewall is closed come first. When a node is down, all the others complain about it in slightly
+    different words. So we skip a problem if it is only about nodes that are down, and an earlier node has already
+    complained about each of them.
+    """
+    reported_as_down: set[str] = set()
+    for report in sorted(reports, key=lambda report: report.name not in fleet.firewalled):
+        peers_by_problem = find_subjects(fleet, report.name)
+        new_problems = []
+        for problem in report.problems:
+            is_repetition = problem in peers_by_problem and peers_by_problem[problem] <= reported_as_down
+            if not is_repetition:
+                new_problems.append(problem)
+
+        terminal.quote(report.name, new_problems + [f"warning: {text}" for text in report.warnings])
+        for problem in new_problems:
+            reported_as_down |= peers_by_problem.get(problem, set()) & fleet.down
+
+    # No report covers the endpoint of a hub that isn't in the mesh, or a test that was impossible.
+    states = {report.name: report.state for report in reports}
+    for name, check in fleet.endpoints.items():
+        if name not in states:
+            terminal.warn(check.text)
+        elif check.result is Result.UNCHECKED and states[name] != "no answer":
+            terminal.quote(name, [check.text, *check.remarks])
+
+    for name, node in fleet.running.items():
+        for text in find_deviations(fleet.inventory, name, node).values():
+            terminal.warn(text)
