@@ -125,19 +125,17 @@ def add_sets(table: str) -> Iterator[Change]:
 
 
 def list_chains(egress: Egress) -> list[Chain]:
-    """Return the table's chains, with their rules."""
+    """Return the table's chains, with their rules. Every packet of the host passes the chains that the kernel calls,
+    so those decide with as few rules as possible."""
     is_agent = nft.match_user(egress.uid)
-    tcp_and_udp = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
-    go_to_judge = [conditions + nft.go_to(_JUDGE_CHAIN) for conditions in tcp_and_udp]
-    go_to_refuse = [conditions + nft.go_to(_REFUSE_CHAIN) for conditions in tcp_and_udp]
     chains = [
         # The chains that rules go to.
         Chain(_PERMIT_CHAIN, [nft.change_mark(_MARK, is_set=True)]),
         Chain(_JUDGE_CHAIN, list(_list_verdicts(egress))),
         Chain(_REFUSE_CHAIN, [nft.match_without_mark(_MARK) + nft.count_and_drop()]),
         # The chains that the kernel calls.
-        Chain("mark_permitted", go_to_judge, Hook.OUTPUT, _PRIORITY),
-        Chain("drop_unmarked", go_to_refuse, Hook.OUTPUT, _PRIORITY + 1),
+        Chain("mark_permitted", [is_agent + nft.go_to(_JUDGE_CHAIN)], Hook.OUTPUT, _PRIORITY),
+        Chain("drop_unmarked", [is_agent + nft.go_to(_REFUSE_CHAIN)], Hook.OUTPUT, _PRIORITY + 1),
         Chain("remove_mark", [is_agent + nft.change_mark(_MARK, is_set=False)], Hook.OUTPUT, _PRIORITY + 2),
         Chain("note_callers", list(_list_caller_rules(egress)), Hook.INPUT, _PRIORITY),
     ]
@@ -158,6 +156,7 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     remote_destinations = [destination for destination in destinations if destination not in local_destinations]
 
     # Permit every TCP packet except a bare SYN, so that the rules below only decide about new connections and UDP.
+    yield nft.match_other_protocol(IPPROTO_TCP) + nft.match_other_protocol(IPPROTO_UDP) + permit
     opens_no_connection = nft.match_other_tcp_flags(mask=_TCP_SYN | _TCP_ACK, flags=_TCP_SYN)
     yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
 
@@ -205,6 +204,11 @@ def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
     Connection tracking could recognise such answers too, but turning it on would change how the whole host behaves
     under load.
     """
+    # Shortcuts for the bulk of the traffic, which none of the rules below would match.
+    yield nft.match_other_protocol(IPPROTO_UDP) + nft.accept()
+    if egress.wireguard_port >= MIN_NAT_PORT:
+        yield nft.match_field(nft.SOURCE_PORT, egress.wireguard_port) + nft.accept()
+
     is_from_unusual_port = nft.match_field(nft.SOURCE_PORT, egress.cluster_port, Comparison.NOT_EQUAL)
     is_from_unusual_port += nft.match_field(nft.SOURCE_PORT, egress.wireguard_port, Comparison.NOT_EQUAL)
 
