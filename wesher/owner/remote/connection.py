@@ -353,7 +353,7 @@ class Connection:
         """Return the end of what ssh and its proxy have logged, without mere notices, or "" if there is no log."""
         with suppress(FileNotFoundError), open(self._log, "rb") as file:
             file.seek(max(0, os.path.getsize(self._log) - _MAX_LOG_BYTES))
-            return _NOTICE.sub("", file.read(_MAX_LOG_BYTES).decode("latin-1"))
+            return _NOTICE.sub("", file.read(_MAX_LOG_BYTES).decode(errors="replace"))
         return ""
 
     def _make_command(self, *options: str) -> list[str]:
