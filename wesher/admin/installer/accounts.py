@@ -24,26 +24,20 @@ def create_users(release: str) -> None:
     sysusers = read_text(f"{release}/system/usr/lib/sysusers.d/wesher.conf")
     users = re.findall(r'(?m)^u (\S+) - "(.*)"', sysusers)
     for name, comment in users:
-        complaint = _try_to_create(name, comment)
+        complaints = []
+        for program, templates in _COMMANDS.items():
+            if _exists(name) or not find_program(program):
+                continue
+            for template in templates:
+                command = shlex.split(template.format(name=name, comment=comment))
+                complaints.append(run_program(*command).stderr.strip())
+
         if not _exists(name):
-            reason = complaint or "useradd is missing"
+            reason = next(filter(None, complaints), "useradd is missing")
             all_names = " and ".join(dict(users).keys())
             raise UserError(
                 f"cannot create the user {name} ({reason}); add the local system users {all_names}, and try again"
             )
-
-
-def _try_to_create(name: str, comment: str) -> str:
-    """Try each program that this host has, until the user exists. Return the first complaint of any of them, or ""."""
-    first_complaint = ""
-    for program, templates in _COMMANDS.items():
-        if not find_program(program) or _exists(name):
-            continue
-        commands = [shlex.split(template.format(name=name, comment=comment)) for template in templates]
-        complaints = [run_program(*command).stderr.strip() for command in commands]
-        if not first_complaint:
-            first_complaint = " ".join(complaints).strip()
-    return first_complaint
 
 
 def _exists(name: str) -> bool:

@@ -42,7 +42,15 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         has_go_wesher = bool(go_files)
         _check_location(release, is_packaged=is_packaged)
         _check_for_obstacles(release)
-        outdated = _choose_services_to_restart(release, is_packaged=is_packaged)
+
+        outdated = {}
+        if can_run_services():
+            outdated = services.find_outdated(release)
+            if mistake := services.find_mistake_in_settings(outdated):
+                if not is_packaged:
+                    raise UserError(f"{mistake}. Nothing was changed")
+                warn(f"{mistake}. Until then, the previous version keeps running")
+                outdated = {}
 
         try:
             _put_in_place(release, take_over=take_over)
@@ -53,11 +61,8 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         if can_run_services():
             _restart_services(outdated, release, say, can_roll_back=not is_packaged)
             _renew_one_shot_services()
-            if not has_go_wesher:
-                _provide_wireguard(start=True)
-            elif take_over:
-                # The Go wesher keeps the interface until the take-over below, so wireguard-go can't start yet.
-                _provide_wireguard(start=False)
+            if take_over or not has_go_wesher:
+                _provide_wireguard(start=not has_go_wesher)
             for overlap in describe_overlaps():
                 warn(overlap)
 
@@ -154,21 +159,6 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
         if not is_our_link:
             raise UserError(f"{path} belongs to another installation; remove that first")
     return go_files
-
-
-def _choose_services_to_restart(release: str, *, is_packaged: bool) -> dict[str, str]:
-    """Return the outdated services, as `services.find_outdated` does. Raises UserError if a mistake in the settings
-    would keep one from starting again. For a package, that is only a warning, and none is restarted."""
-    if not can_run_services():
-        return {}
-    outdated = services.find_outdated(release)
-    mistake = services.find_mistake_in_settings(outdated)
-    if not mistake:
-        return outdated
-    if not is_packaged:
-        raise UserError(f"{mistake}. Nothing was changed")
-    warn(f"{mistake}. Until then, the previous version keeps running")
-    return {}
 
 
 def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = False) -> None:

@@ -10,10 +10,10 @@ import fcntl
 import os
 import re
 import shutil
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.release import ROOT
@@ -31,19 +31,6 @@ RELEASE_NAME: Final = r"[0-9]+\.[0-9]+\.[0-9a-z]+-[0-9]+"
 _RECORD: Final = f"{ROOT}/installed"
 _PACKAGE_MARKER: Final = f"{ROOT}/package"
 _LOCK: Final = "/run/wesher-install.lock"
-
-
-class _PathChanges(NamedTuple):
-    """What a switch to another release changes, besides writing that release's files.
-
-    new_directories   the directories to create, parents first
-    obsolete_paths    what earlier installations have created, and this one doesn't need
-    record_text       the new content of _RECORD, which lists every path that the installer has created
-    """
-
-    new_directories: list[str]
-    obsolete_paths: set[str]
-    record_text: str
 
 
 def get_package_format() -> str:
@@ -75,65 +62,39 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
         yield lambda: None  # the package manager has done it all
         return
 
-    copies = _list_copies(release)  # each file to copy, and its source
+    system = Path(release, "system")
+    sources = {f"/{path.relative_to(system)}": str(path) for path in system.rglob("*") if path.is_file()}
+    if get_package_format():  # a trial needs no documents, and the package manager may be set to leave them out
+        sources = {path: source for path, source in sources.items() if not path.startswith("/usr/share/")}
     links = {**COMMANDS, CURRENT: os.path.basename(release)}  # each symbolic link, and its target
-    files = [*copies, *links]
-    changes = _compute_path_changes(set(files))
+    files = {*sources, *links}
+
+    parents = {str(parent) for path in files for parent in Path(path).parents}
+    directories = parents - files  # a link may be a parent too, but is not a directory to create
+    new_directories = sorted(path for path in directories if not os.path.exists(path))
+    recorded_paths = set(read_text(_RECORD).splitlines())  # those that earlier installations have created
+    record_text = "".join(f"{path}\n" for path in sorted({*recorded_paths, *files, *new_directories}))
 
     with ExitStack() as stack:
-        stack.callback(_remove, changes.new_directories)  # on exit, remove those that have stayed empty
-        for directory in changes.new_directories:
+        stack.callback(_remove, new_directories)  # on exit, remove those that have stayed empty
+        for directory in new_directories:
             os.mkdir(directory)
 
         # Preparing a file yields the function that renames it into place.
-        renames = [stack.enter_context(prepare_file(_RECORD, changes.record_text))]
-        for path, source in copies.items():
+        renames = [stack.enter_context(prepare_file(_RECORD, record_text))]
+        for path, source in sources.items():
             renames.append(stack.enter_context(prepare_file(path, read_text(source))))
         for path, target in links.items():
             renames.append(stack.enter_context(_prepare_link(path, target)))
 
-        yield lambda: _switch(renames, files, changes.obsolete_paths)
+        def switch() -> None:
+            for rename in renames:
+                rename()
+            for directory in {os.path.dirname(path) for path in files}:
+                sync_directory(directory)
+            _remove(recorded_paths - files - directories)
 
-
-def _compute_path_changes(files: set[str]) -> _PathChanges:
-    """Compare the `files` and links that a release needs with what is on this host."""
-    directories = _list_parents(files) - files  # a link may be a parent too, but is not a directory to create
-    needed_paths = files | directories
-    recorded_paths = set(read_text(_RECORD).splitlines())  # those that earlier installations have created
-
-    new_directories = sorted(path for path in directories if not os.path.exists(path))
-    created_paths = sorted({*recorded_paths, *files, *new_directories})
-    return _PathChanges(
-        new_directories=new_directories,
-        obsolete_paths=recorded_paths - needed_paths,
-        record_text="".join(f"{path}\n" for path in created_paths),
-    )
-
-
-def _switch(renames: Iterable[Callable[[], None]], files: Iterable[str], obsolete: Iterable[str]) -> None:
-    """Put the prepared `files` in place with their `renames`, make that durable, and delete the `obsolete` paths."""
-    for rename in renames:
-        rename()
-    for directory in {os.path.dirname(path) for path in files}:
-        sync_directory(directory)
-    _remove(obsolete)
-
-
-def _list_copies(release: str) -> dict[str, str]:
-    """Map each system file that the installer copies to its source in `release`."""
-    system = Path(release, "system")
-    copies = {f"/{path.relative_to(system)}": str(path) for path in system.rglob("*") if path.is_file()}
-    if get_package_format():  # a trial needs no documents, and the package manager may be set to leave them out
-        return {path: source for path, source in copies.items() if not path.startswith("/usr/share/")}
-    return copies
-
-
-def _list_parents(paths: Collection[str]) -> set[str]:
-    """Return every directory above any of the `paths`."""
-    parents: set[str] = set()
-    for path in paths:
-        parents.update(str(parent) for parent in Path(path).parents)
-    return parents
+        yield switch
 
 
 @contextmanager

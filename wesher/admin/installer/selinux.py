@@ -18,14 +18,11 @@ _DROP_INS: Final = (
 )
 
 
-def _is_configured() -> bool:
-    """Return whether the next boot will have SELinux, even if this one doesn't or this is an image being built."""
-    return bool(re.search(r"(?mi)^\s*SELINUX=\s*(enforcing|permissive)", read_text("/etc/selinux/config")))
-
-
 def add_drop_ins(release: str) -> None:
     """Let the helpers open the hosts file themselves, if this host uses SELinux. Raises OSError."""
-    if is_active() or _is_configured():
+    # The next boot may have SELinux even if this one doesn't, or if this is an image being built.
+    is_configured = re.search(r"(?mi)^\s*SELINUX=\s*(enforcing|permissive)", read_text("/etc/selinux/config"))
+    if is_active() or is_configured:
         text = read_text(f"{release}/system/usr/share/doc/wesher/examples/selinux.conf")
         for path in _DROP_INS:
             os.makedirs(os.path.dirname(path), exist_ok=True)

@@ -171,7 +171,9 @@ def stop_everything() -> None:
         _leave_every_mesh()  # after a mere stop, the other nodes would keep this node's name reserved
         _stop_and_disable_units()
     elif is_unbooted_image():
-        _delete_boot_links()
+        for pattern in (*_HELPERS, *_OTHERS, "wesher.service"):
+            for link in _find_boot_links(pattern):
+                link.unlink()
 
     if os.path.exists("/sys/class/net/wesher-guests") and find_program("wg-quick"):
         run_program("wg-quick", "down", "wesher-guests")
@@ -209,13 +211,6 @@ def _stop_active(*patterns: str) -> None:
     done = _run_jobs("stop", units)
     if done.returncode != 0:
         raise UserError(f"cannot stop wesher's services: {done.stderr.strip()}")
-
-
-def _delete_boot_links() -> None:
-    """Disable wesher's units without a running systemd."""
-    for pattern in (*_HELPERS, *_OTHERS, "wesher.service"):
-        for link in _find_boot_links(pattern):
-            link.unlink()
 
 
 def _leave_every_mesh() -> None:

@@ -154,8 +154,15 @@ def _test(trial: Trial, baselines: Sequence[Baseline]) -> str:
     first_starts = services.identify_starts(trial.units)
     if fault := _find_fault(trial, baselines, first_starts, steady_s=STEADY_S):
         return fault
-    if refusal := _await_answer():
-        return refusal
+
+    progress.report(Stage.READY)
+    answer = retry(ANSWER_WAIT_S, progress.read_answer, lambda answer: answer is not Answer.NONE)
+    progress.report(Stage.BUSY)
+    if answer is Answer.NONE:
+        return f"wesher-owner did not log in again within {ANSWER_WAIT_S:.0f} s"
+    if answer is Answer.UNDO:
+        return "wesher-owner has cancelled the upgrade"
+
     return _find_fault(trial, baselines, first_starts, steady_s=0)
 
 
@@ -175,19 +182,6 @@ def _find_fault(trial: Trial, baselines: Sequence[Baseline], first_starts: Mappi
     return ""
 
 
-def _await_answer() -> str:
-    """Wait for the owner's answer. Return "" if it is to keep the release, and otherwise why that must go."""
-    progress.report(Stage.READY)
-    answer = retry(ANSWER_WAIT_S, progress.read_answer, is_good=lambda answer: answer is not Answer.NONE)
-    progress.report(Stage.BUSY)
-
-    if answer is Answer.KEEP:
-        return ""
-    if answer is Answer.UNDO:
-        return "wesher-owner has cancelled the upgrade"
-    return f"wesher-owner did not log in again within {ANSWER_WAIT_S:.0f} s"
-
-
 def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
     """Go back to the previous release, delete the new one, and report that the upgrade has failed with `fault`.
 
@@ -202,9 +196,11 @@ def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
             layout.delete_release(trial.release)
         _switch_to(trial.previous)
 
-    _restart_with_previous(trial)
-    health_baselines = baselines or take_baselines()
-    remaining_fault = await_recovery(health_baselines, steady_s=0)
+    systemctl("daemon-reload")
+    outdated = services.find_outdated(trial.previous)
+    if outdated or not all(services.identify_starts(trial.units).values()):
+        services.restart(list({*trial.units, *outdated}))
+    remaining_fault = await_recovery(baselines or take_baselines(), steady_s=0)
 
     _close_trial()
     if may_delete_new_release:
@@ -213,14 +209,6 @@ def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
 
     outcome = f"was restored, but {remaining_fault}" if remaining_fault else "was restored"
     progress.report(Stage.FAILED, f"{fault}. wesher {os.path.basename(trial.previous)} {outcome}")
-
-
-def _restart_with_previous(trial: Trial) -> None:
-    """Reload the units, and restart the services unless all of them are running the previous release already."""
-    systemctl("daemon-reload")
-    outdated = services.find_outdated(trial.previous)
-    if outdated or not all(services.identify_starts(trial.units).values()):
-        services.restart(list({*trial.units, *outdated}))
 
 
 def _switch_to(release: str) -> None:

@@ -38,7 +38,10 @@ def uninstall(release: str, *, purge: bool) -> None:
             systemctl("daemon-reload")
 
     if purge:
-        _run("sh", "-ec", purge_script)
+        done = run_program("sh", "-ec", purge_script)
+        if done.returncode != 0:
+            raise UserError(f"sh failed: {done.stderr.strip()}")
+        sys.stderr.write(done.stderr)
 
 
 def shut_down(release: str) -> None:
@@ -56,10 +59,3 @@ def shut_down(release: str) -> None:
     with suppress(OSError):  # other tunnels may have their sockets here
         os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it
         os.rmdir("/run/wireguard")
-
-
-def _run(*command: str) -> None:
-    done = run_program(*command)
-    if done.returncode != 0:
-        raise UserError(f"{command[0]} failed: {done.stderr.strip()}")
-    sys.stderr.write(done.stderr)

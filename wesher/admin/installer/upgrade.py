@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from typing import BinaryIO, Final
 
@@ -70,8 +70,10 @@ def start(name: str, source: BinaryIO, own_release: str) -> None:
     with layout.lock(), umask(0o022):
         if supervisor.is_trial_open() or supervisor.is_running():
             raise UserError("another upgrade is in progress; wait for it to finish")
+
+        # The release to go back to is one that is running. After an interrupted installation, that isn't the current.
         running = services.find_running()
-        previous = _choose_previous(running.values(), own_release)
+        previous = _locate(next(filter(os.path.isdir, running.values()), own_release))
 
         try:
             current = _locate(os.readlink(layout.CURRENT))
@@ -85,15 +87,6 @@ def start(name: str, source: BinaryIO, own_release: str) -> None:
             if not supervisor.is_trial_open():  # something has failed, so delete what has been received
                 shutil.rmtree(supervisor.WORK_DIRECTORY, ignore_errors=True)
     supervisor.resume()
-
-
-def _choose_previous(running_releases: Iterable[str], own_release: str) -> str:
-    """Return the release to go back to. One that is running comes first, because after an interrupted installation,
-    that is not the current one."""
-    for release in running_releases:
-        if os.path.isdir(release):
-            return _locate(release)
-    return _locate(own_release)
 
 
 def _locate(release: str) -> str:
