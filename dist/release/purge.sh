@@ -10,7 +10,7 @@ rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /e
   /etc/default/wesher.before-set /etc/default/wesher.identity /etc/default/wesher.retired-guests \
   /etc/default/wesher.rejected-* \
   /etc/wireguard/wesher-guests.conf /etc/wireguard/wesher-guests.exit-filter \
-  /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
+  /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf /run/wesher-install.lock
 rmdir /etc/wesher /etc/systemd/system/wg-quick@wesher-guests.service.d 2>/dev/null || true
 heading=$(grep -sv -m 1 '^# Set by a mesh file:' /etc/default/wesher || true)
 case $heading in '# /etc/default/wesher'*) rm /etc/default/wesher ;; esac

@@ -30,7 +30,7 @@ RELEASE_NAME: Final = r"[0-9]+\.[0-9]+\.[0-9a-z]+-[0-9]+"
 
 _RECORD: Final = f"{ROOT}/installed"
 _PACKAGE_MARKER: Final = f"{ROOT}/package"
-_LOCK: Final = "/run/wesher-install.lock"
+LOCK_FILE: Final = "/run/wesher-install.lock"
 
 
 def get_package_format() -> str:
@@ -41,7 +41,7 @@ def get_package_format() -> str:
 @contextmanager
 def lock() -> Iterator[None]:
     """Keep other installers out. The file is private, or any user could hold the lock. Raises UserError."""
-    with open(os.open(_LOCK, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+    with open(os.open(LOCK_FILE, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -183,6 +183,10 @@ def stop_everything() -> None:
     # Leaving a mesh also removes the routes that block its addresses. With systemd, this is the second call: between
     # the first one and the disabling of the units, a helper may have started and added those routes again.
     _leave_every_mesh()
+    if has_systemd():
+        _stop_active(*_OTHERS)  # `wesher gateway` starts its watcher again if it has to leave a table
+        run_program("systemctl", "reset-failed", *_HELPERS, *_OTHERS)
+
     for directory in Path("/var/lib").glob("wesher-priv*"):
         with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key
             directory.rmdir()

@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 from contextlib import suppress
-from pathlib import Path
+from glob import glob
 from typing import Final
 
 from wesher.admin.installer import layout, selinux, services
@@ -18,6 +18,16 @@ from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import has_systemd, systemctl
 
 _REMOVE_PACKAGE: Final = {"deb": ("dpkg", "--remove"), "rpm": ("rpm", "--erase")}
+
+_LEFTOVERS: Final = (
+    "/etc/default/wesher*.last-good*",
+    "/run/wesher*.settings*",
+    "/run/wesher*.lock",
+    "/run/wesher-block*.failed",
+    "/run/wesher.guests.probes",
+    "/run/wireguard/wesher-guests.sock",
+)
+"""The files that the services and commands create as they run, as patterns."""
 
 
 def uninstall(release: str, *, purge: bool) -> None:
@@ -52,10 +62,10 @@ def shut_down(release: str) -> None:
 
     for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway", "/run/wesher.upgrade"):
         shutil.rmtree(directory, ignore_errors=True)
-    for note in Path("/run").glob("wesher-block*.failed"):
-        note.unlink()
-    for settings_copy in (*Path("/run").glob("wesher*.settings*"), *Path("/etc/default").glob("wesher*.last-good*")):
-        settings_copy.unlink()
+    for pattern in _LEFTOVERS:
+        for path in glob(pattern):
+            if path != layout.LOCK_FILE:  # we are holding it
+                os.unlink(path)
     with suppress(OSError):  # other tunnels may have their sockets here
         os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it
         os.rmdir("/run/wireguard")
