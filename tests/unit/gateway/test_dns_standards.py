@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 from dns import flags, rcode, rdatatype
-from dns.edns import GenericOption
+from dns.edns import GenericOption, OptionType
 from dns.message import Message, from_wire, make_query
 
 from wesher.common.dns.messages import parse_query, parse_response
@@ -26,7 +26,7 @@ def ask(message: Message | bytes) -> Message:
 def test_only_a_query_with_edns_gets_a_response_with_edns() -> None:
     assert ask(make_query("db1.mesh", "A")).edns == -1
 
-    cookie = GenericOption(10, b"12345678")
+    cookie = GenericOption(OptionType.COOKIE, b"12345678")
     response = ask(make_query("db1.mesh", "A", use_edns=0, options=[cookie], want_dnssec=True))
     assert (response.edns, response.ednsflags, list(response.options)) == (0, flags.DO, [])
     assert str(response.answer[0][0]) == "10.0.0.1"
