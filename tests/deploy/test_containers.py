@@ -433,7 +433,8 @@ def documented(machines: Callable[[int], list[PodmanMachine]]) -> tuple[PodmanMa
     machine, other = machines(2)
     start_as_documented(machine)
     other.node.write(KEY_FILE, wesher(machine, "key", "show").stdout.encode())
-    other.node.start("--user", USERS, "--cluster-key-file", KEY_FILE, "--join", machine.node.address)
+    mesh = ("--cluster-key-file", KEY_FILE, "--overlay-net", "10.70.0.0/16", "--join", machine.node.address)
+    other.node.start("--user", USERS, *mesh)
     await_mesh(machine, other)
     return machine, other.node
 

@@ -73,6 +73,8 @@ def make_plan(options: StartOptions) -> LaunchPlan:
 
     pinned = pin_options(options, bind_address)
     key = read_given_key(options, messages.warn)
+    if is_in_container() and key is None:
+        _check_founder_has_net(options)
     agent, helper = choose_users(options)
     _check_not_running(options.control_socket, pinned.interface)
 
@@ -105,6 +107,19 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         key_dir=options.key_dir,
         guests=options.guests,
         forward_from=options.forward_from,
+    )
+
+
+def _check_founder_has_net(options: StartOptions) -> None:
+    """Raise OptionConflict if a container without a cluster key is about to found a mesh with the Go wesher's overlay
+    net, which overlaps most private networks. Unlike the service, it has nowhere to save a net of its own choice."""
+    if "overlay-net" in options.explicit_names or options.join:
+        return
+    if os.path.lexists(locate_state_file(options.state_dir, options.interface)):
+        return
+    raise OptionConflict(
+        "a new mesh needs an overlay net that none of your networks overlaps; recreate wesher's containers with one, "
+        "such as: --env WESHER_OVERLAY_NET=10.70.0.0/16"
     )
 
 

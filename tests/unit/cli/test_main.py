@@ -350,7 +350,7 @@ def test_only_a_service_outside_a_container_is_known_to_stop_before_its_helper(
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     monkeypatch.setattr(plan, "is_in_container", lambda: is_in_container)
     monkeypatch.setattr(plan, "ServiceManager", lambda _: ServiceManager({}))  # which opens no socket
-    assert run("--helper-socket", "/run/h.sock", *USERS, env=env) == (0, "", "")
+    assert run("--helper-socket", "/run/h.sock", "--join", "192.0.2.1", *USERS, env=env) == (0, "", "")
     assert get_only_plan(plans)[1].stops_before_helper is expected
 
 
