@@ -169,6 +169,7 @@ def test_a_purge_of_a_running_wesher_leaves_only_a_user_that_existed_before(fres
     start_pair(fresh)
     fresh.run_ok("wesher", "uninstall", "--purge")
     assert {} == differences(before, fresh.snapshot())
+    assert fresh.run_ok("find", "/run", "-maxdepth", "2", "-name", "wesher*") == ""
 
 
 def test_an_upgrade_does_not_restart_a_node_whose_settings_have_a_mistake(installed: Machine, way: Way) -> None:

@@ -358,6 +358,19 @@ def test_everything_is_as_before_when_no_network_is_left(router: Router) -> None
     assert not member.ping("172.20.7.50")
 
 
+def test_everything_is_as_before_once_the_gateway_has_left_its_mesh(make_lab: Callable[[int], Lab]) -> None:
+    gateway, desk = make_lab(2).nodes
+    plug(gateway, "office", desk, "172.20.7.50")
+    start(gateway, "--routes", OFFICE)
+    until(lambda: status(gateway), 10, "it is up")
+    configure(gateway, routes=OFFICE)
+    assert is_forwarding(gateway)
+
+    gateway.wesher("leave")
+    assert not is_forwarding(gateway)
+    until(lambda: not list_rules(gateway), 5, "no table is left")
+
+
 def test_an_uplink_that_appears_later_or_is_renamed_lets_no_stranger_in(router: Router) -> None:
     gateway, _, stranger, _ = router
     configure(gateway, routes=OFFICE)

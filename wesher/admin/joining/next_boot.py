@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.joining.service import InstalledService
 from wesher.common.config.settings import Settings
+from wesher.common.host.programs import run_program
 from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper
@@ -46,6 +47,8 @@ class NextBoot:
         systemctl("disable", "--quiet", self.service.name)
         systemctl("stop", self.service.name, self.service.unit.helper["Id"])
         stop_guarding_at_boot(self.service.unit.helper["Id"].removesuffix(".service"))
+        # wireguard-go would keep the mesh's port open. A new one waits, as after the installation.
+        run_program("systemctl", "try-restart", Instance.of_unit(self.service.name).get_unit("wireguard-go"))
         return _was_enabled_when_read(self.service)
 
     def describe(self) -> list[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import click
 
 from wesher.admin.approvals.reminders import remind_of_own_approval
@@ -13,6 +15,7 @@ from wesher.admin.joining.next_boot import NextBoot
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import show
 from wesher.common.host.release import is_in_container
+from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
 from wesher.common.wording.advice import adapt_commands
 from wesher.launcher.firewall.removal import remove_firewall
@@ -26,7 +29,7 @@ def leave(daemon: Daemon) -> None:
     status 1 if leaving fails. In a mesh without an owner, the other nodes forget this one and release its name.
 
     As root, it also disables the service, so that the node stays out after a reboot, removes the other nodes'
-    names and unblocks their addresses. It does so even if the daemon is not running.
+    names, unblocks their addresses, and stops forwarding for them. It does so even if the daemon is not running.
     """
     if is_in_container():
         from wesher.cli.container import refuse_to_leave_while_running  # noqa: PLC0415
@@ -51,6 +54,7 @@ def leave(daemon: Daemon) -> None:
     next_boot.forget_addresses()
     remove_firewall(daemon.interface, daemon.settings.recall("confined-uid") or "")
     about_guests = _dismiss_guests(daemon.interface)
+    about_forwarding = _stop_forwarding(daemon.interface)
 
     has_undone_anything = was_enabled or was_blocked
     if failure is None:
@@ -62,8 +66,20 @@ def leave(daemon: Daemon) -> None:
 
     for line in (summary, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
         show(adapt_commands(line))
-    if about_guests:
-        show(adapt_commands(about_guests))
+    for line in filter(None, (about_guests, about_forwarding)):
+        show(adapt_commands(line))
+
+
+def _stop_forwarding(interface: str) -> str:
+    """As root, stop forwarding to this mesh's subnets. Return what to tell the user."""
+    if os.geteuid() != 0 or not os.path.isdir(GATEWAY_DIR):
+        return ""
+
+    from wesher.gateway.leaving import stop_forwarding_for  # noqa: PLC0415 - most nodes aren't gateways
+
+    if stop_forwarding_for(interface):
+        return "forwarding stays on until the next reboot, because another program may need it"
+    return ""
 
 
 def _dismiss_guests(interface: str) -> str:
