@@ -70,9 +70,10 @@ scrape_configs:
     http_sd_configs: [{url: "http://localhost:17946/targets"}]
 ```
 
-The `instance` label is the node's name. Failed nodes drop out of the target list, and Go nodes are never in it. If \
-Prometheus is outside the mesh, use a private IP address instead of `overlay`, because the metrics name every node and \
-are served without encryption or authentication. You then have to list the targets yourself.
+The `instance` label is the node's name. A node that has failed or stopped stays in the target list until it is \
+forgotten, unless a token has admitted it. Go nodes are never in it. If Prometheus is outside the mesh, use a private \
+IP address instead of `overlay`, because the metrics name every node and are served without encryption or \
+authentication. You then have to list the targets yourself.
 
 Each node has six series for each peer, which adds up to six million in a mesh of 1,000. To do without them, and \
 without the alerts for failed nodes and broken tunnels, drop `wesher_peer_.*` in the job's `metric_relabel_configs`.
