@@ -181,6 +181,15 @@ def test_a_new_node_is_filtered_at_once(desk: Desk) -> None:
     desk.succeed("plan")
 
 
+def test_a_new_node_is_filtered_despite_the_rest_of_the_file_which_stays_unapplied(desk: Desk) -> None:
+    before = list_open(desk, "bob-mac", DB)
+    desk.append('["typo*"]\nmust-deny = ["bob-*"]\n["db1*"]\npublic-ports = [5432]')
+    desk.add_new_host("db2")
+    desk.network.configurations["db2"] = f"hostname {OTHER}\n"
+    desk.succeed("add db2")
+    assert (list_open(desk, "bob-mac", OTHER), list_open(desk, "bob-mac", DB)) == ([80, 443], before)
+
+
 def test_the_former_addresses_move_with_the_guests(desk: Desk) -> None:
     desk.succeed("remove db1")
     file = tomllib.loads(desk.file.read_text())

@@ -125,10 +125,13 @@ def list_exit_warnings(file: MeshFile, fleet: Fleet) -> Iterator[Finding]:
 
 
 def compare_exits(
-    file: MeshFile, fleet: Fleet, chosen: Collection[str], released: Collection[str] = ()
+    file: MeshFile, fleet: Fleet, chosen: Collection[str], released: Collection[str] = (), *, only: Collection[str] = ()
 ) -> Iterator[ExitChange]:
     """Yield a change for each exit node whose filter doesn't fit the rules that the `chosen` nodes are about to get, or
-    those that the others have. `released` are former addresses, which it may forget."""
+    those that the others have. `released` are former addresses, which it may forget.
+
+    With `only`, a change merely adds the addresses of those nodes, and so opens nothing.
+    """
     hubs = [hub for hub in list_exit_nodes(file) if fleet.is_in_mesh(hub) and fleet.facts[hub].exit_filter is not None]
     if not hubs:
         return
@@ -149,7 +152,10 @@ def compare_exits(
 
         others = {name: sighting for name, sighting in sightings.items() if name != hub}
         present = fleet.facts[hub].exit_filter or ExitFilter()
-        change = ExitChange(hub, sorted(guests), present, _make_filter(file, NameIndex(guests), others, remembered))
+        wanted = _make_filter(file, NameIndex(guests), others, remembered)
+        if only:
+            wanted = present.restrict(entry for entry in wanted.entries if entry.node in only)
+        change = ExitChange(hub, sorted(guests), present, wanted)
         if change.list_changes():
             yield change
 

@@ -40,6 +40,8 @@ class Scope:
     released        the former public addresses in --open, which the exit nodes may forget
     edited_guests   the guests that the command itself adds, removes or gives a new hub key. Without any, it is about
                     the whole file.
+    new_nodes       the nodes that the command has just added, with their settings. The plan is then only about the exit
+                    nodes filtering their public addresses.
     new_keys        the guest-keys that the command has just made
     may_fall_back   whether to take access away even if the rest of the change can't be made
     """
@@ -47,6 +49,7 @@ class Scope:
     cut_off: Sequence[str] = ()
     released: Collection[str] = ()
     edited_guests: Collection[str] = ()
+    new_nodes: Collection[str] = ()
     new_keys: Collection[bytes] = ()
     may_fall_back: bool = True
 
@@ -173,8 +176,10 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
 
     # The exit nodes' filters
     exits = {}
+    if scope.new_nodes:  # no other mistake in the file may keep their addresses open
+        findings.clear()
     findings += list_exit_warnings(file, fleet)
-    for change in compare_exits(file, fleet, chosen, scope.released):
+    for change in compare_exits(file, fleet, chosen, scope.released, only=scope.new_nodes):
         endangered = guard.list_endangered_addresses(change)
         exits[change.hub] = change.sparing(endangered)
         if endangered:

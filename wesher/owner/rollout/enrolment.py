@@ -21,18 +21,20 @@ from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.changes.exits import list_exit_nodes
 from wesher.owner.changes.hubs import list_drift
 from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.plan import Scope
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, write_logins
 from wesher.owner.remote.bypass import suggest_login_through_mesh
 from wesher.owner.remote.session import Session, read_running, require_running, retry
 from wesher.owner.remote.ssh import Host, HostError
-from wesher.owner.rollout.guests import close_new_addresses
 from wesher.owner.rollout.joining import Joining
 from wesher.owner.rollout.lost_logins import confirm_lost_logins
 from wesher.owner.rollout.opening import confirm_opening, confirm_opening_to_guests
 from wesher.owner.rollout.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
+from wesher.owner.rollout.rollout import Rollout, select_affected
 from wesher.owner.rollout.signing import Signing
 from wesher.owner.rollout.tunnels import read_tunnels
 from wesher.owner.survey.hosts import GOSSIP_TIMEOUT_S
@@ -146,8 +148,12 @@ class Enrolment:
             self._report(facts[name], addresses[name])
         session.require(facts, "the approval is out, but the command has failed")
 
-        if new_hosts:
-            close_new_addresses(session, self.file, mesh_facts | facts, new_hosts)
+        # The exit nodes enforce the new nodes' rules at their public addresses. The user has agreed to those rules.
+        if new_hosts and list_exit_nodes(self.file):
+            selection = select_affected(inventory, lambda _: False)
+            with terminal.noting("An exit may still let guests reach the new nodes' public addresses."):
+                rollout = Rollout.prepare(self.project, session, self.file, selection, Scope(new_nodes=new_hosts))
+                rollout.carry_out(rollout.confirm(may_open=(), yes=True))
         if any(session.hosts[name].login.is_personal for name in new_hosts):
             self._explain_bypasses(addresses)
 

@@ -5,26 +5,22 @@ A hub that should get its guest-key, and can't, is left waiting. All the rest is
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from wesher.common.host import clock
-from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Done, EraseGuestKey, Facts, ServeGuests
 from wesher.common.rpc.sealing import seal
 from wesher.owner import terminal
 from wesher.owner.changes import steps
-from wesher.owner.changes.exits import ExitChange, compare_exits, list_exit_nodes, list_exit_warnings
+from wesher.owner.changes.exits import ExitChange
 from wesher.owner.changes.hubs import HubChange
-from wesher.owner.changes.lockout import LockoutGuard
 from wesher.owner.changes.plan import Plan
-from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.remote.session import Session, read_roots_facts
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host
 from wesher.owner.rollout.guest_keys import GuestKeys
-from wesher.owner.survey.survey import add_paths, find_outsiders
-from wesher.owner.views.plan import describe_closing_exits, describe_waiting
+from wesher.owner.views.plan import describe_waiting
 
 
 def send_step(session: Session, step: steps.Step) -> list[str]:
@@ -137,31 +133,3 @@ def finish_exits(session: Session, exits: Mapping[str, ExitChange]) -> None:
     session.require(exits, "stopped")
     send_step(session, steps.finish_exits(exits))
     session.require(exits, "stopped")
-
-
-def close_new_addresses(session: Session, file: MeshFile, facts: Mapping[str, Facts], nodes: Collection[str]) -> None:
-    """Have the exit nodes filter the public addresses of these `nodes`, which have just joined, and no others. Raises
-    CommandError if an exit node refuses, or that would cut off one of our logins."""
-    if not list_exit_nodes(file):
-        return
-    outsiders = find_outsiders(session, file.inventory, facts)
-    fleet = add_paths(session, Fleet(file=file, now=clock.wall(), facts=facts, outsiders=outsiders))
-    guard = LockoutGuard(fleet, cut_off=())
-    for finding in list_exit_warnings(file, fleet):
-        terminal.warn(finding.text)
-
-    exits = {}
-    for whole_change in compare_exits(file, fleet, chosen=()):
-        added = [entry for entry in whole_change.wanted.entries if entry.node in nodes]
-        change = replace(whole_change, wanted=whole_change.present.restrict(added))
-        endangered = guard.list_endangered_addresses(change)
-        if endangered:
-            session.add_failure(change.hub, HostError(*map(str, endangered.values())))
-        if change.list_changes():
-            exits[change.hub] = change.sparing(endangered)
-
-    terminal.say(describe_closing_exits(exits))
-    send_step(session, steps.restrict_exits(exits))
-    if any(hub in session.failures for hub in exits):
-        raise CommandError("an exit still lets guests reach the new nodes' public addresses; see: wesher-owner plan")
-    finish_exits(session, exits)  # an address that another node has already closes nothing, but is recorded too

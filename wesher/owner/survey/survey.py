@@ -110,7 +110,7 @@ def survey(
         chosen=selection.chosen,
         facts=facts,
         failures={name: error.lines for name, error in session.failures.items()},
-        outsiders=find_outsiders(session, inventory, facts),
+        outsiders=_find_outsiders(session, inventory, facts),
         members=check_members(session, file, nodes, selected, selection.waived),
         selected_tokens=[token for token in tokens if overlaps(selection.patterns, token)],
     )
@@ -127,7 +127,7 @@ def _read_own_records(project: Project, inventory: Inventory) -> OwnRecords:
     )
 
 
-def find_outsiders(session: Session, inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, str]:
+def _find_outsiders(session: Session, inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, str]:
     """Return the error of each host whose `facts` are not those of a node in the inventory's mesh."""
     errors = {}
     for name, node in facts.items():
