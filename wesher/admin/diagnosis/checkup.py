@@ -27,6 +27,7 @@ from wesher.common.findings import Finding, Severity, warning
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.reader import delegate
 from wesher.common.output.screen import progress
+from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper_service
 from wesher.common.wording.advice import adapt_commands, update_setup
@@ -82,7 +83,9 @@ def check_health(daemon: Daemon) -> Checkup:
     host = inspect_host()
     settings = daemon.settings.recall_all()
     has_owner = status.node.approved is not None  # with an owner, it is True or False
-    firewall_findings = list(host.ingress.judge(settings.allow, has_owner=has_owner, is_gateway=bool(status.routes)))
+    firewall_findings = list(
+        host.ingress.judge(Policy.of(settings), has_owner=has_owner, is_gateway=bool(status.routes))
+    )
     firewall_problems = [finding.text for finding in firewall_findings if finding.severity is Severity.PROBLEM]
     problems += firewall_problems
     warnings = [finding.text for finding in firewall_findings if finding.severity is Severity.WARNING]
@@ -140,10 +143,11 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
     ):
         problems += map(str, find_faults(interface))
 
+    settings = daemon.settings.recall_all()
     return _HostFacts(
         problems=problems,
-        ingress=read_configured_ingress(daemon.settings),
-        unforwarded_guests=find_unforwarded_guests(daemon.settings),
+        ingress=read_configured_ingress(settings),
+        unforwarded_guests=find_unforwarded_guests(settings),
         is_in_swarm=is_in_swarm(),
         stale_containers=list_stale_containers(interface),
     )

@@ -19,12 +19,11 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.device import examine_device
 from wesher.admin.diagnosis.examiner import TunnelExaminer
 from wesher.admin.diagnosis.targets import examine_subnet_route
-from wesher.common.access.policy import describe_target, parse_rules
-from wesher.common.access.rules import Rules
-from wesher.common.config.guests import GuestAddress, list_admitted
-from wesher.common.config.options import is_open_to
+from wesher.common.config.guests import GuestAddress
 from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.firewalls.ingress import Ingress
+from wesher.common.policy.grants import FromGuest, Target
+from wesher.common.policy.policy import Policy
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name
 
@@ -42,20 +41,20 @@ def examine_guest(
     if device_step is not None:
         steps["device"] = device_step
 
-    rules = parse_rules(daemon.settings.get_text("allow"))
-    steps["rules"] = _examine_rules(rules, status.node.name, guest, port)
+    policy = Policy.of(daemon.settings.recall_all())
+    steps["rules"] = _examine_rules(policy, status.node.name, guest, port)
 
-    firewall_fault = _find_firewall_fault(ingress, rules, guest, port)
+    firewall_fault = _find_firewall_fault(ingress, policy, guest, port)
     if firewall_fault is not None:
         steps["firewall"] = broken(firewall_fault)
     return steps
 
 
-def _find_firewall_fault(ingress: Ingress, rules: Rules, guest: GuestAddress, port: int) -> Diagnosis | None:
+def _find_firewall_fault(ingress: Ingress, policy: Policy, guest: GuestAddress, port: int) -> Diagnosis | None:
     """Return the fault of the last of this host's other firewalls that closes `port` to the guest, or None. If `port`
     is 0, any closed port counts."""
     last_fault = None
-    faults = ingress.find_closed_to_guests(rules)  # one for each firewall in `against_guests`
+    faults = ingress.find_closed_to_guests(policy)  # one for each firewall in `against_guests`
     for firewall, fault in zip(ingress.against_guests, faults, strict=True):
         is_about_port = not port or any(first <= port <= last for first, last in firewall.tcp)
         is_about_guest = firewall.source is not None and guest.address in firewall.source
@@ -77,17 +76,16 @@ def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Finding | 
     return unknown(f"only {gateway} sees whether it is connected; run this there: sudo wesher why {guest.name}")
 
 
-def _examine_rules(rules: Rules, node: Name, guest: GuestAddress, port: int) -> Finding:
-    """Return the step that lists what this node's `rules` open to the guest. It is broken if they close `port`."""
-    if not rules:
+def _examine_rules(policy: Policy, node: Name, guest: GuestAddress, port: int) -> Finding:
+    """Return the step that lists what this node's rules open to the guest. It is broken if they close `port`."""
+    if not policy.is_filtering:
         return ok(f"{node} has no access rules, so every port is open to it")
 
-    guest_rules = [rule for rule in rules if list_admitted([rule], [guest])]
-    if port and not any(is_open_to(rule, None, port) for rule in guest_rules):
+    source = FromGuest(guest.name)
+    if port and not policy.allows(source, Target.at(port)):
         needed_rule = shlex.quote(f"{guest.name}:{port}")
         fault = Fault.NOT_ALLOWED(name=node, other_name=Name(guest.name), target=f"port {port}", rule=needed_rule)
         return broken(fault)
 
-    targets = dict.fromkeys(describe_target(rule) for rule in guest_rules)
-    opened = "; ".join(targets) or "nothing, but other nodes have their own rules"
+    opened = "; ".join(map(str, policy.list_targets(source))) or "nothing, but other nodes have their own rules"
     return ok(f"open to it on {node}: {opened}")

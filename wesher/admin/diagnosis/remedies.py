@@ -18,7 +18,7 @@ from privhelper.addressing import Address, Network, derive, is_derived
 from wesher.admin.control.answers import NodeStatus, OwnNode
 from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.fingerprint import make_fingerprint
-from wesher.common.config.options import parse_address_range, parse_overlay_net
+from wesher.common.config.options import parse_address_range
 from wesher.common.host.release import is_in_container
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
 from wesher.common.wording.advice import update_setup
@@ -53,7 +53,7 @@ def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
     """
     settings = daemon.settings
     node = status.node
-    net = parse_overlay_net(settings.get_text("overlay-net"))
+    net = settings.recall_all().parse("overlay-net")
     name = settings.find("node-name")
     key = settings.find("public-key")
     gossip_key = settings.find("gossip-key")

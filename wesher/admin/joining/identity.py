@@ -16,10 +16,10 @@ from wesher.admin.joining.service import InstalledService, ManualService
 from wesher.admin.settings.planning import find_own_name, is_member
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import list_marked
-from wesher.common.config.options import parse_overlay_net, parse_owners
 from wesher.common.config.settings import Settings
 from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError
+from wesher.common.service.instance import read_variables
 from wesher.common.waiting import retry
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
@@ -133,11 +133,15 @@ def _choose_unconfigured_name(
 ) -> NodeChoice:
     """Choose for a member that has no configured name. Without an owner, it goes by the host name. With one, it keeps
     the name that goes with its key, even if the host has been renamed, unless the token doesn't admit that name."""
-    owners = service.find_setting("WESHER_OWNER", settings)
+    options = service.unit.options
+    joined = options | {variable: text for variable, text in read_variables(settings).items() if text}
+    owners = joined.parse("owner")
     if not owners:
         return NodeChoice(host_name)
 
-    kept_name = _find_kept_name(service, settings, owners) or host_name
+    key_dir = options.get_text("key-dir")
+    kept_name = find_kept_name(key_dir, service.interface, options.state_file, owners, joined.parse("overlay-net"))
+    kept_name = kept_name or host_name
     grant = invitation.grant if invitation else None
     if grant and not kept_name.startswith(grant.prefix):
         return NodeChoice(host_name, needs_new_key=True)
@@ -157,14 +161,6 @@ def _is_key_unusable(status: NodeStatus, name: str) -> bool:
     if faults & FOREIGN_KEY_FAULTS:
         return True
     return is_renamed and bool(faults & _NAME_FAULTS)
-
-
-def _find_kept_name(service: InstalledService, settings: str, owners: str) -> str:
-    """Return the name that the node keeps although its host may have been renamed, or "" for the host name. `owners`
-    is the value of WESHER_OWNER."""
-    options = service.unit.options
-    net = parse_overlay_net(service.find_setting("WESHER_OVERLAY_NET", settings) or options.get_text("overlay-net"))
-    return find_kept_name(options.get_text("key-dir"), service.interface, options.state_file, parse_owners(owners), net)
 
 
 def delete_node_key(service: InstalledService) -> None:

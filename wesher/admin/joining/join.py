@@ -54,6 +54,7 @@ from wesher.common.host.clock import seconds_since_2020
 from wesher.common.host.programs import make_start_command
 from wesher.common.output.messages import CommandError, warn
 from wesher.common.output.screen import progress
+from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import read_env_file, read_variables
 from wesher.common.state.cluster_keys import ClusterKeys, merge_record
 from wesher.common.state.saved_state import SavedNode, SavedState
@@ -345,12 +346,12 @@ def _review_firewall(candidate: _Candidate) -> Iterator[str]:
     cluster_port = settings.parse("cluster-port")
     ingress = read_configured_ingress(settings)
 
-    rules = settings.allow
+    policy = Policy.of(settings)
     for finding in ingress.judge(
-        rules, has_owner=bool(settings.get_explicit("owner")), is_gateway=bool(settings.routes)
+        policy, has_owner=bool(settings.get_explicit("owner")), is_gateway=bool(settings.routes)
     ):
         yield finding.text
-    if rules:  # gossip needs its port even with allow=none, for which `judge` reports no closed ports
+    if policy.is_filtering:  # gossip needs its port even with allow=none, for which `judge` reports no closed ports
         yield from ingress.find_closed_gossip(cluster_port)
 
     # Suppose that the user has logged in with `ssh NAME` from another node. After the join, that node resolves NAME to

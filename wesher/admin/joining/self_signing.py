@@ -24,7 +24,7 @@ from wesher.admin.settings.service import START_TIMEOUT_S
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation
-from wesher.common.config.options import parse_owners, parse_routes
+from wesher.common.config.options import parse_owners
 from wesher.common.host.clock import format_date, seconds_since_2020
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError
@@ -110,8 +110,8 @@ class SelfSigning:
             )
         if self.service.get_option("WESHER_ADDRESS"):
             raise CommandError("a token cannot sign a static address; run `sudo wesher set address=`, and try again")
-        if routes := self.service.get_option("WESHER_ROUTES"):
-            check_room_for_token([route.network for route in parse_routes(routes)])
+        if subnets := self.service.unit.options.list_subnets("routes"):
+            check_room_for_token(subnets)
 
     def check_revocations(self, signatures: Iterable[bytes]) -> None:
         """Raise CommandError if an owner has revoked the token. `signatures` are said to be of that revocation, but

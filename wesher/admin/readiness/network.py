@@ -10,7 +10,7 @@ from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network
 from privhelper.options import Pinned
-from privhelper.rules import matches_name, own_address
+from privhelper.rules import own_address
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
 from wesher.admin.diagnosis.host.conntrack import find_small_table
@@ -25,10 +25,12 @@ from wesher.admin.readiness.start import (
     PlannedStart,
     rate_bind_failure,
 )
-from wesher.common.config.options import NOBODY, Route, describe_value
+from wesher.common.config.options import Route
 from wesher.common.findings import Finding, Severity, ok, warning
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.users import Credentials, has_capability
+from wesher.common.policy.grants import FromGuest, FromNode, Source
+from wesher.common.policy.policy import Policy
 from wesher.common.service.systemd import can_run_services
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import abbreviate_list, escape_name
@@ -401,15 +403,13 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
 def _check_names_in_rules(start: PlannedStart) -> CheckOutput:
     """Report to which known nodes and guests each rule of --allow applies."""
     node_names = dict.fromkeys([start.pinned.node_name, *start.known_names])
-    guest_names = [guest.name for guest in start.options.guests]
-    all_names = [*node_names, *guest_names]
     knows_other_nodes = len(node_names) > 1
+    policy = Policy.of_options(start.options)
+    sources: list[Source] = [*map(FromNode, node_names), *(FromGuest(guest.name) for guest in policy.guests)]
 
-    for rule in start.pinned.allow:
-        if rule == NOBODY:  # this rule is meant to match no name
-            continue
-        text = describe_value((rule,))
-        matching_names = [escape_name(name) for name in all_names if matches_name(rule.names, name)]
+    for grant, admitted in policy.group_by_grant(sources):
+        text = str(grant)
+        matching_names = [escape_name(source.name) for source in admitted]
         if matching_names:
             yield ok(f"{text} applies to {abbreviate_list(matching_names)}")
         elif knows_other_nodes:

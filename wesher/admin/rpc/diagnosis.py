@@ -13,10 +13,9 @@ from wesher.admin.diagnosis.host import passage
 from wesher.admin.diagnosis.steps import find_cause
 from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.planning import get_daemon
-from wesher.common.access.policy import parse_rules
 from wesher.common.config.guests import GUESTS_INTERFACE
-from wesher.common.config.options import parse_overlay_net
 from wesher.common.findings import STEP_STATES, Finding, broken
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.diagnosis import (
     ExamineDevice,
     ExamineFirewall,
@@ -82,9 +81,10 @@ def examine_firewall(unit: str, request: ExamineFirewall) -> Steps:
         source_net=request.source_net,
         target=Endpoint(request.address, request.port),
     )
-    overlay_net = parse_overlay_net(daemon.settings.get_text("overlay-net"))
-    rules = parse_rules(daemon.settings.get_text("allow"))
-    return _report({"firewall": passage.examine_firewall(connection, overlay_net, rules)})
+    settings = daemon.settings.recall_all()
+    return _report(
+        {"firewall": passage.examine_firewall(connection, settings.parse("overlay-net"), Policy.of(settings))}
+    )
 
 
 def examine_service(unit: str, request: ExamineService) -> Steps:

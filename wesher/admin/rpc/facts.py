@@ -21,7 +21,6 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import BY_VARIABLE, list_marked
-from wesher.common.config.options import parse_overlay_net, parse_owners
 from wesher.common.config.settings import Settings
 from wesher.common.host import clock
 from wesher.common.host.addresses import find_default_route_sources
@@ -129,9 +128,9 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
     if helper.find("interface") is None:
         raise CommandError("cannot read the mesh's owner from the helper; check that it is running")
 
-    owners_text = helper.get_text("owner")
-    owners = parse_owners(owners_text) if owners_text else ()
-    net = parse_overlay_net(helper.get_text("overlay-net"))
+    in_force = helper.recall_all()
+    owners = in_force.parse("owner") or ()
+    net = in_force.parse("overlay-net")
 
     members = daemon.get(MemberList).members if request.with_members else ()
     other_members = [member for member in members if member.name.raw != name]

@@ -33,16 +33,16 @@ from wesher.admin.settings.identity import (
 )
 from wesher.admin.settings.identity_record import Identity
 from wesher.admin.settings.planning import find_service, get_daemon, refuse_overridden
-from wesher.admin.settings.renaming import Loss, Renaming
+from wesher.admin.settings.renaming import Renaming
 from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import apply_changes, check_changes, parse_changes
-from wesher.common.config.options import parse_accepted_routes, parse_access_rules
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text, write_file
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError, UserError
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc import protocol
 from wesher.common.rpc.key_proof import prove_possession
 from wesher.common.rpc.protocol import (
@@ -91,18 +91,12 @@ def check_rename(unit: str, request: CheckRename) -> Losses:
         return Losses()
     renaming = Renaming(renamed, request.new.raw)
 
-    losses: list[Loss] = []
-    allow = settings.find("allow")
-    if allow:
-        # No access rule applies to the cluster port.
-        clients = [client for client in clients if client.port != this_node.gossip_addr.port]
-        losses += renaming.list_lost_access(parse_access_rules(allow), clients)
-
-    accept_routes = settings.find("accept-routes")
-    if accept_routes:
-        routes = parse_accepted_routes(accept_routes)
-        losses += renaming.list_lost_routes(routes, members, list_contacted(this_node.overlay_addr))
-
+    policy = Policy.of(settings.recall_all())
+    clients = [client for client in clients if client.port != this_node.gossip_addr.port]  # no rule applies to gossip
+    losses = [
+        *renaming.list_lost_access(policy, clients),
+        *renaming.list_lost_routes(policy.accepted, members, list_contacted(this_node.overlay_addr)),
+    ]
     return Losses(
         texts=tuple(loss.text for loss in losses),
         cuts_connection=any(loss.cuts_connection for loss in losses),

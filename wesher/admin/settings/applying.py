@@ -11,7 +11,7 @@ from privhelper.addressing import Address
 from wesher.admin.approvals.identity import refuse_unsigned_change
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
-from wesher.admin.settings.access import leave_out_former_guests, list_guest_nets
+from wesher.admin.settings.access import leave_out_former_guests
 from wesher.admin.settings.baseline import take_baseline
 from wesher.admin.settings.clients import Client, list_clients
 from wesher.admin.settings.file import SettingsFile
@@ -128,9 +128,9 @@ def _restart_on_trial(
     # The open connections must survive the change, except for gossip and those of guests that are being removed.
     gossip_port = old.get_text("cluster-port")
     clients = [client for client in list_clients() if str(client.port) != gossip_port]
-    guest_nets = list_guest_nets(old) + list_guest_nets(plan.new_settings)
+    guest_nets = [*plan.old_policy.guest_nets, *plan.new_policy.guest_nets]
     if guest_nets:
-        clients = leave_out_former_guests(clients, old, plan.new_settings, _find_overlay_addr(daemon))
+        clients = leave_out_former_guests(clients, plan.old_policy, plan.new_policy, _find_overlay_addr(daemon))
 
     is_mtu_new = str(new.mtu) != old.get_text("mtu")
     mtu_to_test = new.mtu if is_mtu_new else 0  # 0 skips the test with large packets

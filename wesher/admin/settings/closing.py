@@ -11,7 +11,6 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator
 
-from privhelper.addressing import Network
 from wesher.admin.settings.applying import Outcome, describe_restart, list_other_units
 from wesher.admin.settings.clients import list_clients
 from wesher.admin.settings.file import SettingsFile
@@ -34,14 +33,8 @@ def is_closing(plan: SettingsPlan) -> bool:
         return False
 
     # Only a trial can tell whether a login to this host's address in a subnet depends on the route.
-    old_routes = plan.settings.parse("routes") or ()
-    dropped_subnets = [route.network for route in old_routes if route not in plan.options.routes]
-    return not any(_has_client_in(subnet) for subnet in dropped_subnets)
-
-
-def _has_client_in(subnet: Network) -> bool:
-    """Return whether anybody is connected to an address that this host has in `subnet`."""
-    return any(client.local in subnet for client in list_clients())
+    dropped_subnets = [route.network for route in plan.settings.routes if route not in plan.options.routes]
+    return not any(client.local in subnet for subnet in dropped_subnets for client in list_clients())
 
 
 def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str]:
@@ -84,11 +77,11 @@ def _has_helper_applied(plan: SettingsPlan) -> bool:
     helper = get_daemon(plan.settings).settings
     # An agent can make its helper exit, so `recall` also accepts what a stopped helper has published. But a node's
     # first rules may be too much for its kernel, so then the helper must still be running.
-    had_rules = bool(plan.settings.get_explicit("allow"))
+    had_rules = plan.old_policy.is_filtering
     read_published = helper.recall if had_rules else helper.find
 
     if read_published("interface") is None:
         return False
-    if (read_published("allow") or "") != describe_value(plan.options.allow):
+    if (read_published("allow") or "") != plan.new_policy.format_rules():
         return False
     return (read_published("guests") or "") == describe_value(plan.options.guests)

@@ -48,7 +48,7 @@ def choose_new_net(settings: Settings) -> Network:
 
     used_nets = []
     for name in ("routes", "accept-routes"):
-        used_nets += [route.network for route in settings.parse_if_valid(name) or ()]
+        used_nets += settings.list_subnets(name)
     for path in glob(f"{SETTINGS_FILE}*"):  # this finds a stopped mesh too
         with suppress(UserError, ValueError):
             other_settings = Instance(path.removeprefix(SETTINGS_FILE).removeprefix("-")).read_settings()

@@ -11,7 +11,6 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.options import AccessRule
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon
@@ -20,7 +19,6 @@ from wesher.admin.settings.access import (
     describe_closed_ports,
     describe_forbidden,
     describe_forbidden_guests,
-    find_unmatched_rules,
     leave_out_former_guests,
 )
 from wesher.admin.settings.clients import (
@@ -33,7 +31,6 @@ from wesher.admin.settings.clients import (
 )
 from wesher.admin.settings.dependents import find_port_conflict, find_relay_conflict
 from wesher.admin.settings.file import SettingsFile
-from wesher.common.access import policy
 from wesher.common.admission.own_certificate import has_token_certificate
 from wesher.common.config.changes import (
     SETTABLE,
@@ -46,19 +43,20 @@ from wesher.common.config.changes import (
     list_marked,
     mark,
 )
-from wesher.common.config.guests import list_admitted
-from wesher.common.config.options import GUESTS_FILE, NOBODY, NODE_NAME_OPTION, describe_value
+from wesher.common.config.options import GUESTS_FILE, NODE_NAME_OPTION
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError, NeedsForce, UserError
+from wesher.common.policy.grants import FromGuest, FromNode, Source
+from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, read_env_file, read_variables
 from wesher.common.service.systemd import Service, can_run_services, is_installed, list_environment_files, read_service
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError
-from wesher.gateway.guests import Guest, read_guests, read_port, select_rules
+from wesher.gateway.guests import Guest, read_guests, read_port
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.wireguard.blocking import has_record
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
@@ -97,11 +95,16 @@ class SettingsPlan(NamedTuple):
         return Settings({**self.settings.variables, **new_values})
 
     @property
+    def old_policy(self) -> Policy:
+        return Policy.of(self.settings)
+
+    @property
+    def new_policy(self) -> Policy:
+        return Policy.of(self.new_settings)
+
+    @property
     def turns_filtering_off(self) -> bool:
-        old = self.settings.parse_if_valid("allow")
-        if not old and self.settings.get_explicit("allow"):  # an invalid rule was meant to filter too
-            old = (NOBODY,)
-        return policy.turns_filtering_off(old or (), self.options.allow)
+        return self.new_policy.turns_filtering_off(self.old_policy)
 
     @property
     def digest(self) -> str:
@@ -190,7 +193,7 @@ def review(
 def review_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
     """Like `review`, for the access rules alone."""
     yield from review_first_rules(plan)
-    if ALLOW in plan.changed and plan.options.allow:
+    if ALLOW in plan.changed and plan.new_policy.is_filtering:
         yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
         if plan.is_running:
             yield from _review_access_rules(plan, cut_off, force=force)
@@ -198,7 +201,7 @@ def review_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -
 
 def review_first_rules(plan: SettingsPlan) -> Iterator[str]:
     """Yield a warning if the plan turns on connection tracking, and this host has little room for that."""
-    if plan.options.allow and not plan.settings.get_explicit("allow"):
+    if plan.new_policy.is_filtering and not plan.old_policy.is_filtering:
         yield from map(str, find_small_table())
 
 
@@ -262,8 +265,11 @@ def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, fo
     `may_cut_off` has the names and addresses whose connections the caller agrees to lose. Unless forced, raise
     CutsConnections if the rules forbid any other open connection, and UnknownConnections if the agent doesn't answer.
     """
+    policy = plan.new_policy
     served_guests = read_guests(read_text(GUESTS_FILE))
-    yield from _warn_of_unnamed_guests(plan.options.allow, served_guests)
+    for guest in served_guests:
+        if not guest.is_from_file and not policy.admits(FromGuest(guest.name)):
+            yield f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets"
 
     daemon = get_daemon(plan.settings)
     try:
@@ -275,20 +281,29 @@ def _review_access_rules(plan: SettingsPlan, may_cut_off: Collection[str], *, fo
         raise UnknownConnections(
             f"cannot tell which connections these rules would cut off: {error}", "; to set them anyway, add --force"
         ) from None
-    yield from _warn_of_unmatched_rules(plan.options, members, served_guests)
-    yield from _warn_of_closed_ports(plan.options.allow, plan.settings, overlay_addr)
+
+    sources: list[Source] = [FromNode(member.name.raw) for member in members]
+    sources += [FromGuest(guest.name) for guest in policy.guests]
+    sources += [FromGuest(guest.name) for guest in served_guests]
+    for grant, admitted in policy.group_by_grant(sources):
+        if not admitted:
+            yield f"the rule {grant} matches no node yet; `sudo wesher members` lists their names"
+
+    wesher_ports = {*plan.settings.own_ports, read_port(read_text(GUESTS_FILE))}
+    listening = {protocol: ports - wesher_ports for protocol, ports in list_listening_ports(overlay_addr).items()}
+    listening["udp"] -= set(_DHCP_CLIENT_PORTS)
+    if closed := describe_closed_ports(plan.old_policy, policy, listening):
+        yield f"these rules close listening ports to every other node: {', '.join(closed)}"
 
     connections = _OpenConnections(plan, daemon, overlay_addr, members, served_guests)
-    if not force:
-        not_agreed = connections.describe_conflicts(ignored=may_cut_off)
-        if not_agreed:
-            raise CutsConnections(
-                f"these rules would cut off open connections: {not_agreed}; allow them", ", or add --force"
-            )
+    not_agreed = "" if force else connections.describe_conflicts(ignored=may_cut_off)
+    if not_agreed:
+        raise CutsConnections(
+            f"these rules would cut off open connections: {not_agreed}; allow them", ", or add --force"
+        )
 
     # The caller accepts the losses, by name or by force, but is still warned of all of them.
-    forbidden = connections.describe_conflicts(ignored=())
-    if forbidden:
+    if forbidden := connections.describe_conflicts(ignored=()):
         yield f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}"
 
 
@@ -303,7 +318,7 @@ class _OpenConnections:
         members: Sequence[ListedMember],
         served_guests: Sequence[Guest],
     ) -> None:
-        self._options = plan.options
+        self._policy = plan.new_policy
         self._overlay_addr = overlay_addr
         self._members = members
 
@@ -311,44 +326,34 @@ class _OpenConnections:
         all_clients = list_clients() + list_tracked_clients()
         remote_clients = [client for client in all_clients if client.address != overlay_addr]
         # The connections of former guests are meant to be cut off, so they are no conflict.
-        self._clients = leave_out_former_guests(remote_clients, plan.settings, plan.new_settings, overlay_addr)
+        self._clients = leave_out_former_guests(remote_clients, plan.old_policy, self._policy, overlay_addr)
 
         # The new rules are checked against the clients that come through the mesh, and against this node's own guests.
         self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
-        self._own_guests = _select_remaining_guests(served_guests, plan.options)
+        guests_in_file = self._policy.guests_by_address
+        self._own_guests = [
+            guest for guest in served_guests if not guest.is_from_file or guest.address in guests_in_file
+        ]
 
         # A connection may come from a member, a guest that this node serves, or any guest in the new settings.
         self._names_by_address = {member.overlay_addr: member.name.raw for member in members}
         for own_guest in self._own_guests:
             self._names_by_address[own_guest.address] = own_guest.name
-        for admitted_guest in plan.options.guests:
-            self._names_by_address[admitted_guest.address] = admitted_guest.name
+        self._names_by_address.update(guests_in_file.items())
 
     def describe_conflicts(self, ignored: Collection[str]) -> str:
         """List the connections that the new rules forbid, except those whose source is `ignored`, by name or address.
         Return "" if there are none."""
-        rules = self._options.allow
         mesh_clients = [client for client in self._mesh_clients if not self._is_from(client, ignored)]
         clients = [client for client in self._clients if not self._is_from(client, ignored)]
 
-        from_mesh = describe_forbidden(rules, self._members, mesh_clients, self._options.guests)
-        from_own_guests = describe_forbidden_guests(rules, self._own_guests, clients, self._overlay_addr)
+        from_mesh = describe_forbidden(self._policy, self._members, mesh_clients)
+        from_own_guests = describe_forbidden_guests(self._policy, self._own_guests, clients, self._overlay_addr)
         return ", ".join(from_mesh + from_own_guests)
 
     def _is_from(self, client: Client, sources: Collection[str]) -> bool:
         # The address always counts, because the agent could give it a new name every time.
         return self._names_by_address.get(client.address) in sources or str(client.address) in sources
-
-
-def _select_remaining_guests(served_guests: Sequence[Guest], new_options: StartOptions) -> list[Guest]:
-    """Return those of the `served_guests` that were added by hand, or that the `new_options` admit."""
-    admitted_addresses = {guest.address for guest in new_options.guests}
-    remaining_guests = []
-    for guest in served_guests:
-        is_added_by_hand = not guest.is_from_file
-        if is_added_by_hand or guest.address in admitted_addresses:
-            remaining_guests.append(guest)
-    return remaining_guests
 
 
 def _select_mesh_clients(
@@ -364,37 +369,6 @@ def _select_mesh_clients(
         return through_tunnels
     around_tunnels = [client for client in clients if client.local == overlay_addr and is_outsider(client)]
     return through_tunnels + around_tunnels
-
-
-def _warn_of_unnamed_guests(rules: Sequence[AccessRule], served_guests: Sequence[Guest]) -> Iterator[str]:
-    """Yield a warning for each guest that no rule names, unless it comes from the mesh file."""
-    for guest in served_guests:
-        if not guest.is_from_file and not select_rules(guest, rules):
-            yield f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets"
-
-
-def _warn_of_unmatched_rules(
-    options: StartOptions, members: Sequence[ListedMember], served_guests: Sequence[Guest]
-) -> Iterator[str]:
-    """Yield a warning for each new rule that names neither a node nor a guest."""
-    for rule in find_unmatched_rules(options.allow, members):
-        if list_admitted([rule], options.guests):
-            continue
-        if not any(select_rules(guest, [rule]) for guest in served_guests):
-            yield f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names"
-
-
-def _warn_of_closed_ports(rules: Sequence[AccessRule], old: Settings, overlay_addr: Address) -> Iterator[str]:
-    """Yield a warning if the new `rules` close listening ports, other than those of wesher and of a DHCP client."""
-    wesher_ports = {
-        old.parse_if_valid("cluster-port"),
-        old.parse_if_valid("wireguard-port"),
-        read_port(read_text(GUESTS_FILE)),
-    }
-    listening = {protocol: ports - wesher_ports for protocol, ports in list_listening_ports(overlay_addr).items()}
-    listening["udp"] -= set(_DHCP_CLIENT_PORTS)
-    if closed := describe_closed_ports(old.parse_if_valid("allow") or (), rules, listening):
-        yield f"these rules close listening ports to every other node: {', '.join(closed)}"
 
 
 def find_service(unit: str) -> Service | None:

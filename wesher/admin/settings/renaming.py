@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.options import AcceptedSubnet, AccessRule
+from privhelper.options import AcceptedSubnet
 from privhelper.rules import matches_name
 from wesher.admin.control.command_answers import ListedMember
-from wesher.admin.settings.access import is_allowed, is_named
+from wesher.admin.settings.access import locate
 from wesher.admin.settings.clients import Client
-from wesher.common.access.policy import allows_all
-from wesher.common.config.options import describe_value, is_open_to
+from wesher.common.config.options import describe_value
+from wesher.common.policy.grants import FromNode
+from wesher.common.policy.policy import Policy
 
 
 class Loss(NamedTuple):
@@ -33,29 +34,23 @@ class Renaming:
     node: ListedMember
     new_name: str
 
-    def list_lost_access(self, rules: Sequence[AccessRule], clients: Collection[Client]) -> Iterator[Loss]:
-        """Yield what the renamed node could no longer reach on this host, which has these access `rules`.
+    def list_lost_access(self, policy: Policy, clients: Collection[Client]) -> Iterator[Loss]:
+        """Yield what the renamed node could no longer reach on this host, which has this `policy`.
 
         There is a loss for each rule whose access the node would lose. It is followed by a loss for each port of that
         rule at which one of the `clients` (the open connections) would be cut off.
         """
-        rules_for_new_name = [rule for rule in rules if matches_name(rule.names, self.new_name)]
-        clients_from_node = [client for client in clients if client.address == self.node.overlay_addr]
-        blocked_clients = [client for client in clients_from_node if not is_allowed(client, rules_for_new_name)]
+        renamed = FromNode(self.new_name)
+        own_clients = [client for client in clients if client.address == self.node.overlay_addr]
+        blocked_clients = [client for client in own_clients if not policy.allows(renamed, locate(client))]
 
-        for rule in rules:
-            matches_old_name = is_named(rule, self.node)
-            if not matches_old_name:
+        for grant in policy.list_grants(FromNode(self.node.name.raw)):
+            if policy.allows(renamed, grant.target):
                 continue
-            new_name_has_same_access = allows_all(rules, source=self.new_name, wanted=rule)
-            if new_name_has_same_access:
-                continue
+            needed = grant.with_names([self.new_name])
+            yield Loss(f"the rule {grant} would no longer match; {self.new_name} needs allow+={needed}")
 
-            old_text = describe_value((rule,))
-            new_text = describe_value((rule._replace(pattern=self.new_name),))
-            yield Loss(f"the rule {old_text} would no longer match; {self.new_name} needs allow+={new_text}")
-
-            cut_ports = {client.port for client in blocked_clients if is_open_to(rule, client.local, client.port)}
+            cut_ports = {client.port for client in blocked_clients if grant.target.intersect(locate(client))}
             for port in sorted(cut_ports):
                 yield Loss(f"that would cut off an open connection to port {port}", cuts_connection=True)
 

@@ -21,7 +21,6 @@ from wesher.cli.terminal import say, show
 from wesher.common.admission.token import encode_token
 from wesher.common.config.options import (
     Contact,
-    parse_overlay_net,
 )
 from wesher.common.host.reader import delegate, keep_root
 from wesher.common.host.release import find_release
@@ -95,7 +94,7 @@ def _invite(daemon: Daemon, at: str) -> Invited:
 
 def _prompt_for_address(daemon: Daemon) -> Contact | None:
     """Prompt for this host's public address or DNS name. Return None if the user just presses Enter."""
-    overlay_net = parse_overlay_net(daemon.settings.get_text("overlay-net"))
+    overlay_net = daemon.settings.recall_all().parse("overlay-net")
 
     def parse(text: str) -> Contact | None:
         with _blaming_the_option():  # `click.prompt` then asks again

@@ -14,16 +14,16 @@ host/ingress_rules.py reads the rules. wesher-owner gets the result from a node 
 has no field in which the node could put a sentence.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal, NamedTuple
 
-from privhelper.options import AccessRule
-from wesher.common.access.rules import Rules, is_wide_open
-from wesher.common.config.options import NOBODY, join_ports, parse_interface
-from wesher.common.findings import Finding, Severity
+from wesher.common.config.options import join_ports, parse_interface
+from wesher.common.findings import Finding, Severity, problem, warning
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
-from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
+from wesher.common.policy.grants import Grant
+from wesher.common.policy.policy import Policy
+from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, intersect_ports, subtract_ports
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
 
@@ -126,77 +126,60 @@ class Ingress:
     drops_replies: bool = False  # whether an output chain keeps this host from answering at all
 
     def judge(
-        self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
+        self,
+        policy: Policy,
+        *,
+        has_owner: bool,
+        is_gateway: bool,
+        asserted: Iterable[Grant] = (),
+        is_in_force: bool = True,
     ) -> Iterator[Finding]:
         """Yield a finding, whose text includes the fix, for traffic that this host's firewalls drop but shouldn't.
 
-        rules          this node's access rules, which say what should get through
+        policy         this node's, which says what should get through
         asserted       the mesh file's must-allow assertions, whose ports are checked like those of the rules
         has_owner      whether the mesh has an owner; like `is_gateway`, it affects how a closed firewall is reported
-        is_in_force    whether the node already enforces `rules`; if not, no fix suggests relying on them
+        is_in_force    whether the node already enforces `policy`; if not, no fix suggests relying on it
         """
         if self.drops_replies:
-            yield Finding(
-                Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
-            )
+            yield problem(str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version)))
 
-        is_filtering = bool(rules)  # a node without rules admits everyone
-        host_rules = [rule for rule in (*rules, *asserted) if _opens_this_host(rule)]
-        if is_filtering and not host_rules:  # no node is meant to reach this host
+        wanted = Policy.granting([*policy.grants, *asserted])
+        if not wanted.exposed_ports:  # no node is meant to reach this host
             return
-        if not self.is_readable:  # the firewalls' rules couldn't be listed
-            yield Finding(Severity.WARNING, str(Fault.INGRESS_UNKNOWN()))
+        if not self.is_readable:
+            yield warning(str(Fault.INGRESS_UNKNOWN()))
 
-        rules_in_force = rules if is_in_force else ()
-        for diagnosis in self.find_closed_to_guests(rules_in_force):
-            yield Finding(Severity.WARNING, str(diagnosis))
+        in_force = policy if is_in_force else Policy()
+        for diagnosis in self.find_closed_to_guests(in_force):
+            yield warning(str(diagnosis))
 
         for firewall in self.firewalls:
-            fix = self.explain_opening(firewall, rules_in_force)
-            if self._closes_everything(firewall):
-                yield _report_all_closed(firewall, fix, has_owner=has_owner, is_gateway=is_gateway)
-            else:
-                yield from self._judge_partly_open(firewall, fix, host_rules, is_filtering=is_filtering)
+            values = {"firewall": firewall.name, "open_ingress": self.explain_opening(firewall, in_force)}
+            open_tcp_ports = subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
+            open_udp_ports = subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS))
+            closed_named_ports = intersect_ports(wanted.named_ports, firewall.closed_ports)
 
-    def _judge_partly_open(
-        self, firewall: Firewall, fix: str, host_rules: Rules, *, is_filtering: bool
-    ) -> Iterator[Finding]:
-        """Yield a warning if the firewall drops a port that one of the `host_rules` names. Otherwise, yield a note if
-        it drops most TCP ports although wesher lets some node reach every port."""
-        closed_ports = _find_closed_named_ports(firewall, host_rules)
-        allows_every_port = not is_filtering or any(not rule.ports for rule in host_rules)  # no ports means all ports
-        if closed_ports:
-            ports = _describe(closed_ports)
-            diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
-            yield Finding(Severity.WARNING, str(diagnosis))
-        elif firewall.drops_most_tcp_ports and allows_every_port:
-            ports = self._describe_open_ports(firewall)
-            diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
-            yield Finding(Severity.NOTE, str(diagnosis))
+            if not open_tcp_ports and not open_udp_ports:
+                unless = ""
+                if has_owner and not is_gateway:
+                    unless = "if that is intended, give it the setting allow=none; otherwise, "
+                severity = Severity.WARNING if is_gateway else Severity.PROBLEM
+                yield Finding(severity, str(Fault.INGRESS_CLOSED(unless=unless, **values)))
+            elif closed_named_ports:
+                yield warning(str(Fault.ALLOWED_PORT_CLOSED(ports=_describe(closed_named_ports), **values)))
+            elif firewall.drops_most_tcp_ports and wanted.exposed_ports == ALL_TRAFFIC:
+                ports = f"TCP {_describe(open_tcp_ports)}" if open_tcp_ports else "some UDP ports"
+                yield Finding(Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values)))
 
-    def _find_open_tcp_ports(self, firewall: Firewall) -> Ports:
-        """Return the TCP ports that the firewall may let through, other than wesher's own."""
-        return subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
-
-    def _closes_everything(self, firewall: Firewall) -> bool:
-        """Return whether the firewall leaves no port open but wesher's own and the DHCP client's."""
-        if self._find_open_tcp_ports(firewall):
-            return False
-        open_udp_ports = subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS))
-        return not open_udp_ports
-
-    def _describe_open_ports(self, firewall: Firewall) -> str:
-        open_tcp_ports = self._find_open_tcp_ports(firewall)
-        return f"TCP {_describe(open_tcp_ports)}" if open_tcp_ports else "some UDP ports"
-
-    def find_closed_to_guests(self, rules: Rules) -> Iterator[Diagnosis]:
+    def find_closed_to_guests(self, policy: Policy) -> Iterator[Diagnosis]:
         """Yield a diagnosis for each firewall in `against_guests`, in the same order."""
         for firewall in self.against_guests:
             yield Fault.GUEST_INGRESS_CLOSED(
                 firewall=firewall.name,
                 ports=_describe(firewall.tcp),
                 address=firewall.source,
-                open_ingress=self.explain_opening(firewall, rules),
+                open_ingress=self.explain_opening(firewall, policy),
             )
 
     def find_closed_gossip(self, cluster_port: int) -> Iterator[str]:
@@ -210,10 +193,10 @@ class Ingress:
         """Return the firewalls that certainly drop the nodes' connections to this port."""
         return [firewall for firewall in self.firewalls if _includes(firewall.tcp, tcp_port)]
 
-    def explain_opening(self, firewall: Firewall, rules: Rules, port: int | None = None) -> str:
+    def explain_opening(self, firewall: Firewall, policy: Policy, port: int | None = None) -> str:
         """Return how to let the tunnels' traffic through. The text ends with the command for the whole interface."""
         _, open_all, open_port = _WORDINGS[firewall.manager]
-        if is_wide_open(rules):
+        if policy.is_wide_open:
             fix = (
                 f"to open one port to the mesh, run `{open_port}`; to let every node reach every port, since no "
                 f"access rules restrict them now, run: {open_all}"
@@ -234,28 +217,6 @@ class Ingress:
             chain=firewall.chain,
             zone=firewall.zone,
         )
-
-
-def _opens_this_host(rule: AccessRule) -> bool:
-    """Return whether the `rule` admits someone to this host itself, rather than only to a subnet behind it."""
-    return rule != NOBODY and rule.destination is None
-
-
-def _find_closed_named_ports(firewall: Firewall, rules: Rules) -> Ports:
-    """Return the ports that one of the access `rules` names, but that the firewall drops."""
-    named_ports: list[tuple[int, int]] = []
-    for rule in rules:
-        named_ports += rule.ports
-    return intersect_ports(named_ports, firewall.closed_ports)
-
-
-def _report_all_closed(firewall: Firewall, fix: str, *, has_owner: bool, is_gateway: bool) -> Finding:
-    """Return the finding for a firewall that drops everything. On a gateway, which has other traffic, it is mild."""
-    unless = ""
-    if has_owner and not is_gateway:
-        unless = "if that is intended, give it the setting allow=none; otherwise, "
-    severity = Severity.WARNING if is_gateway else Severity.PROBLEM
-    return Finding(severity, str(Fault.INGRESS_CLOSED(unless=unless, firewall=firewall.name, open_ingress=fix)))
 
 
 def _includes(ports: Ports, port: int) -> bool:

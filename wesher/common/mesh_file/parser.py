@@ -252,9 +252,6 @@ class MeshFile:
             assertions += [assertion for its_kind, assertion in section.assertions if its_kind == kind]
         return assertions
 
-    def select_required(self, node_name: str) -> Rules:
-        return [assertion.to_rule() for assertion in self.select_assertions(node_name, "must-allow")]
-
     def overlooks(self, node_name: str) -> bool:
         """Return whether the file has access rules, but says nothing about this node's, as after a typo."""
         return self.has_rules and ALLOW not in self.select_written(node_name)

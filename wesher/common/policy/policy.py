@@ -18,6 +18,7 @@ from wesher.common.config.guests import GuestAddress, leave_out_guests, select_g
 from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
 from wesher.common.config.patterns import NameIndex, PatternIndex
 from wesher.common.config.settings import Settings
+from wesher.common.config.start_options import StartOptions
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, merge_ports, subtract_ports
 
@@ -41,6 +42,11 @@ class Policy:
     def of(cls, settings: Settings) -> Policy:
         """Return the policy of a node with these settings. Invalid rules admit nobody."""
         return _share_policy(*map(settings.get_explicit, ("allow", "guests", "routes", "accept-routes")))
+
+    @classmethod
+    def of_options(cls, options: StartOptions) -> Policy:
+        subnets = tuple(route.network for route in options.routes)
+        return cls(tuple(options.allow), tuple(options.guests), subnets, tuple(options.accept_routes))
 
     @classmethod
     def parse(cls, allow: str) -> Policy:
@@ -219,6 +225,11 @@ class Policy:
             if grant.target.destination is None:
                 ports += grant.target.ports
         return merge_ports(ports)
+
+    @cached_property
+    def named_ports(self) -> Ports:
+        """Those of the `exposed_ports` that a rule lists, and doesn't merely open along with all others."""
+        return Policy.granting(grant for grant in self.grants if not grant.target.has_all_ports).exposed_ports
 
     def restrict_to(self, subnet: Network) -> Policy:
         """Return what this node, as a gateway, lets into `subnet`. Each grant has a destination within that."""

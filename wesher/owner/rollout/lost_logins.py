@@ -102,7 +102,7 @@ def _explain_lost_login(host: Host, source: str, facts: Facts, settings: Setting
 
     if facts.ingress:
         for firewall in facts.ingress.list_dropping(port):
-            fix = facts.ingress.explain_opening(firewall, policy.rules, port)
+            fix = facts.ingress.explain_opening(firewall, policy, port)
             cause = f"the firewall of {host.name} ({firewall.name}) closes port {port} to other nodes"
             yield f"{loss} {cause}. On that host, {fix}"
 

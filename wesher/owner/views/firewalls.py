@@ -22,10 +22,10 @@ def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes
         settings = predict_settings(file, node_facts)
         runs_wide_open = node_facts.running is not None and Policy.of(node_facts.settings_in_force).is_wide_open
         findings = node_facts.ingress.judge(
-            settings.allow,
+            Policy.of(settings),
             has_owner=bool(settings.get_explicit("owner")),
             is_gateway=bool(settings.get_explicit("routes")),
-            asserted=file.select_required(name),
+            asserted=file.select_assertions(name, "must-allow"),
             is_in_force=not runs_wide_open,
         )
         warnings = [

@@ -11,7 +11,8 @@ import pytest
 
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.renaming import Loss, Renaming
-from wesher.common.config.options import parse_accepted_routes, parse_access_rules
+from wesher.common.config.options import parse_accepted_routes
+from wesher.common.policy.policy import Policy
 from wesher.common.wording.text import Name
 
 OWN, RENAMED, OTHER, NAS = map(ip_address, ("10.0.0.1", "10.0.0.2", "10.0.0.3", "192.168.7.50"))
@@ -41,7 +42,7 @@ def list_cuts(losses: Iterable[Loss]) -> list[bool]:
     ],
 )
 def test_exactly_the_rules_that_no_other_makes_up_for_are_named(rules: str, lost: list[str]) -> None:
-    assert [loss.text.split()[2] for loss in RENAMING.list_lost_access(parse_access_rules(rules), [])] == lost
+    assert [loss.text.split()[2] for loss in RENAMING.list_lost_access(Policy.parse(rules), [])] == lost
 
 
 @pytest.mark.parametrize(
@@ -54,7 +55,7 @@ def test_exactly_the_rules_that_no_other_makes_up_for_are_named(rules: str, lost
     ],
 )
 def test_only_its_own_connections_to_a_port_that_closes_are_cut_off(client: Client, is_cut: bool) -> None:
-    rules = parse_access_rules("laptop:22+80,admin1:80")
+    rules = Policy.parse("laptop:22+80,admin1:80")
     assert any(list_cuts(RENAMING.list_lost_access(rules, [client]))) == is_cut
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.firewalls import make_ingress
-from wesher.common.access.policy import parse_rules
 from wesher.common.findings import Severity
+from wesher.common.policy.policy import Policy
 
 
 @pytest.mark.parametrize(
@@ -27,18 +27,18 @@ from wesher.common.findings import Severity
 def test_the_access_rules_say_what_is_intended(
     tcp: tuple[int, ...], udp: tuple[int, ...], rules: str, expected: Severity | None
 ) -> None:
-    findings = make_ingress(tcp, udp).judge(parse_rules(rules), has_owner=True, is_gateway=False)
+    findings = make_ingress(tcp, udp).judge(Policy.parse(rules), has_owner=True, is_gateway=False)
     assert [finding.severity for finding in findings] == ([expected] if expected else [])
 
 
 def test_a_gateway_need_not_accept_connections_itself() -> None:
-    (finding,) = make_ingress().judge((), has_owner=True, is_gateway=True)
+    (finding,) = make_ingress().judge(Policy(), has_owner=True, is_gateway=True)
     assert finding.severity is Severity.WARNING
 
 
 @pytest.mark.parametrize(("rules", "is_exposed"), [("", True), ("*", True), ("web1:22", False)])
 def test_the_form_for_one_port_is_offered_unless_access_rules_protect_the_host(rules: str, is_exposed: bool) -> None:
-    (finding,) = make_ingress().judge(parse_rules(rules), has_owner=False, is_gateway=False)
+    (finding,) = make_ingress().judge(Policy.parse(rules), has_owner=False, is_gateway=False)
     text = finding.text
     assert text.endswith(" sudo ufw allow in on wgoverlay")
     assert ("ufw allow in on wgoverlay to any port" in text, "allow=none" in text) == (is_exposed, False)

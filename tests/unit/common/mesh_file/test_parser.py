@@ -9,8 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.lab import pages
-from wesher.admin.settings.access import describe_closed_ports
-from wesher.common.config.options import parse_access_rules
 from wesher.common.mesh_file.parser import parse_mesh_file
 
 FILE = b"""
@@ -154,14 +152,6 @@ def test_a_setting_needs_a_section() -> None:
 def test_a_damaged_file_raises_nothing_but_value_error(start: int, length: int, damage: bytes) -> None:
     with suppress(ValueError):
         parse_mesh_file(FILE[:start] + damage + FILE[start + length :]).select("db1")
-
-
-def test_a_listening_port_is_reported_when_its_last_rule_goes() -> None:
-    listening = {"tcp": {22, 17946}, "udp": {53}}
-    ssh, both = parse_access_rules("admin:22"), parse_access_rules("admin:22,mon:17946")
-    assert describe_closed_ports((), ssh, listening) == ["53/udp", "17946/tcp"]
-    assert describe_closed_ports(both, ssh, listening) == ["17946/tcp"]
-    assert describe_closed_ports(both, parse_access_rules("admin"), listening) == []
 
 
 def test_the_example_in_the_reference_is_valid() -> None:

@@ -5,16 +5,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 from privhelper.addressing import Network
 from privhelper.sandbox import NET_ADMIN
-from wesher.common.access.policy import parse_rules, restrict_to_subnet
-from wesher.common.access.rules import Rules
-from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, list_admitted, parse_guests, select_guest_nets
-from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes, parse_overlay_net
+from wesher.common.config.guests import GUESTS_INTERFACE, select_guest_nets
+from wesher.common.config.options import GUESTS_FILE
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.findings import Finding
@@ -30,8 +28,9 @@ from wesher.common.firewalls.ingress import Firewall, Ingress, Opener
 from wesher.common.firewalls.managers import Manager, recognize, recognize_editor
 from wesher.common.host.files import read_text
 from wesher.common.host.users import has_capability
+from wesher.common.policy.grants import FromGuest
+from wesher.common.policy.policy import Policy
 from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
-from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.exits import read_exits
 from wesher.gateway.foreign_tables import ListingError, read_base_chains
@@ -41,98 +40,61 @@ from wesher.gateway.state import read_plan
 
 def judge_planned_ingress(options: StartOptions) -> list[Finding]:
     """Return the findings for a node that would start with these options."""
-    subnets = [route.network for route in options.accept_routes]
-    guest_ports = _list_guest_ports(subnets, options.allow, options.guests)
+    policy = Policy.of_options(options)
     own_ports = (options.cluster_port, options.wireguard_port)
-    ingress = read_ingress(options.interface, options.overlay_net, own_ports, guest_ports)
-    return list(ingress.judge(options.allow, has_owner=bool(options.owner), is_gateway=bool(options.routes)))
+    ingress = read_ingress(options.interface, options.overlay_net, own_ports, _list_guest_ports(policy))
+    return list(ingress.judge(policy, has_owner=bool(options.owner), is_gateway=bool(options.routes)))
 
 
-def read_configured_ingress(settings: Settings | ConfiguredSettings, net: Network | None = None) -> Ingress:
+def read_configured_ingress(settings: Settings, net: Network | None = None) -> Ingress:
     """Like `read_ingress`, for a node with these settings, or for one that is about to get the overlay `net`. Raises
-    ValueError if they are invalid."""
-    own_ports = [int(settings.get_text("cluster-port")), int(settings.get_text("wireguard-port"))]
-    guest_ports = _read_guest_ports(settings)
-    interface = settings.get_text("interface")
-    if net is None:
-        net = parse_overlay_net(settings.get_text("overlay-net"))
-    return read_ingress(interface, net, own_ports, guest_ports)
+    ValueError if its ports or its net are invalid."""
+    own_ports = [settings.parse("cluster-port"), settings.parse("wireguard-port")]
+    guest_ports = _list_guest_ports(Policy.of(settings))
+    return read_ingress(settings.get_text("interface"), net or settings.parse("overlay-net"), own_ports, guest_ports)
 
 
-def _read_guest_ports(settings: Settings | ConfiguredSettings) -> dict[Network, Ports]:
-    """Like `_list_guest_ports`, for a node with these settings."""
-    guests_text = settings.get_text("guests")
-    if not guests_text:
-        return {}
-    routes_text = settings.get_text("accept-routes")
-    if not routes_text:
-        return {}
-
-    subnets = [route.network for route in parse_accepted_routes(routes_text)]
-    rules = parse_rules(settings.get_text("allow"))
-    return _list_guest_ports(subnets, rules, parse_guests(guests_text))
+def _list_guest_ports(policy: Policy) -> dict[Network, Ports]:
+    """Return the ports of this host that are open to any guest of another node, by the guests' network."""
+    ports_by_net = {}
+    for net in select_guest_nets([route.network for route in policy.accepted], policy.guests):
+        open_ports: set[tuple[int, int]] = set()
+        for guest in policy.guests:
+            if guest.address in net:
+                open_ports.update(policy.find_open_ports(FromGuest(guest.name)))
+        ports_by_net[net] = intersect_ports(open_ports, ALL_PORTS)
+    return ports_by_net
 
 
-def find_unforwarded_guests(settings: ConfiguredSettings) -> list[str]:
+def find_unforwarded_guests(settings: Settings) -> list[str]:
     """Return a warning for each firewall that keeps other nodes' guests from a subnet that the rules open to them. The
     gateway's watcher only tries the nodes' addresses, because this is no reason to take a gateway out of service."""
     try:
-        blockers = find_blockers(_list_guest_flows(settings))
+        blockers = find_blockers(_list_guest_flows(Policy.of(settings), settings.get_text("interface")))
         return [f"guests cannot reach {blocker.flows[0].destination}: {blocker.warning}" for blocker in blockers]
     except (OSError, ValueError, ListingError):  # other checks report those
         return []
 
 
-def _list_guest_flows(settings: ConfiguredSettings) -> list[Flow]:
+def _list_guest_flows(policy: Policy, interface: str) -> list[Flow]:
     """Return the flows that the access rules allow from the guests' networks to the subnets behind this gateway."""
-    guests = parse_guests(settings.get_text("guests"))
-    if not guests:
-        return []
-    forwarding = read_plan()  # what `wesher gateway` was last asked to forward
+    forwarding = read_plan() if policy.guests else None  # what `wesher gateway` was last asked to forward
     if not forwarding:
         return []
-
-    interface = settings.get_text("interface")
-    rules = parse_rules(settings.get_text("allow"))
-    accepted_nets = [route.network for route in parse_accepted_routes(settings.get_text("accept-routes"))]
     subnets: list[Network] = []
     for overlay in forwarding.overlays:
         if overlay.interface == interface:
             subnets += overlay.subnets
 
     flows = []
+    accepted_nets = [route.network for route in policy.accepted]
     for subnet, exits in read_exits(subnets, [interface, GUESTS_INTERFACE]).items():
         if not exits:  # no interface leads to the subnet
             continue
-        subnet_rules = restrict_to_subnet(rules, subnet)
-        if not subnet_rules:
-            continue
         exit_interfaces = frozenset(way_out.interface for way_out in exits)
-        guest_nets = select_guest_nets(accepted_nets, list_admitted(subnet_rules, guests))
+        guest_nets = select_guest_nets(accepted_nets, policy.restrict_to(subnet).select_admitted(policy.guests))
         flows += [Flow(interface, guest_net, subnet, exit_interfaces) for guest_net in guest_nets]
     return flows
-
-
-def _list_guest_ports(subnets: Iterable[Network], rules: Rules, guests: Sequence[GuestAddress]) -> dict[Network, Ports]:
-    """Return the ports of this host that the rules open to any guest, by the guests' network."""
-    ports_by_subnet = {}
-    for subnet in subnets:
-        guests_inside = [guest for guest in guests if guest.address in subnet]
-        if guests_inside:
-            ports_by_subnet[subnet] = _list_ports_open_to(guests_inside, rules)
-    return ports_by_subnet
-
-
-def _list_ports_open_to(guests: Sequence[GuestAddress], rules: Rules) -> Ports:
-    """Return the ports of this host that the rules open to any of the `guests`. Without rules, all are open."""
-    if not rules:
-        return ALL_PORTS
-    ports: list[tuple[int, int]] = []
-    for rule in rules:
-        is_for_this_host = rule.destination is None
-        if is_for_this_host and list_admitted([rule], guests):
-            ports += rule.ports or ALL_PORTS
-    return tuple(ports)
 
 
 def read_ingress(

@@ -14,12 +14,12 @@ from typing import Final
 from privhelper.addressing import Address, Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.admin.diagnosis.host.ingress_rules import describe_firewall
-from wesher.common.access.rules import Rules
 from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.firewalls.foreign_rules import BaseChain, Packet, find_translated_ports, is_dropped, may_be_dropped
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.users import has_capability
+from wesher.common.policy.policy import Policy
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.blockers import Flow, find_blockers
@@ -61,19 +61,19 @@ class Connection:
         )
 
 
-def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules) -> Finding:
-    """Return the step for a connection to this host, or through it. The fix depends on this node's access `rules`."""
+def examine_firewall(connection: Connection, overlay_net: Network, policy: Policy) -> Finding:
+    """Return the step for a connection to this host, or through it. The fix depends on this node's `policy`."""
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return unknown("the host's firewall cannot be read from a container")
     try:
         if is_of_this_host(connection.target.ip):
-            return _examine_input(connection, overlay_net, rules)
+            return _examine_input(connection, overlay_net, policy)
         return _examine_forwarding(connection)
     except (OSError, ListingError):
         return unknown("cannot read the firewall; check that this works: sudo nft list ruleset")
 
 
-def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -> Finding:
+def _examine_input(connection: Connection, overlay_net: Network, policy: Policy) -> Finding:
     """Return the step for a connection to this host itself."""
     packet = connection.make_first_packet()
     port = connection.target.port
@@ -87,7 +87,7 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
 
     for base in input_chains:
         if is_dropped(base.chains, base.name, base.policy, packet):
-            return broken(_explain_input_drop(base, connection, overlay_net, rules))
+            return broken(_explain_input_drop(base, connection, overlay_net, policy))
 
     # No rule is certain to drop the packet. But a rule whose effect we can't predict may still drop the packet in an
     # input chain, or the reply in an output chain.
@@ -98,7 +98,7 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
     return _check_possible_drops(packet_passages + reply_passages, good_text)
 
 
-def _explain_input_drop(base: BaseChain, connection: Connection, overlay_net: Network, rules: Rules) -> Diagnosis:
+def _explain_input_drop(base: BaseChain, connection: Connection, overlay_net: Network, policy: Policy) -> Diagnosis:
     """Return the fault that the input chain `base` drops `connection`, with advice on how to open the firewall."""
     packet = connection.make_first_packet()
     port = connection.target.port
@@ -106,7 +106,7 @@ def _explain_input_drop(base: BaseChain, connection: Connection, overlay_net: Ne
 
     # This Ingress only serves to word the fix, which doesn't depend on wesher's own ports.
     ingress = Ingress(interface=connection.interface, net=overlay_net, own_ports=())
-    fix = ingress.explain_opening(replace(firewall, source=connection.source_net), rules, port)
+    fix = ingress.explain_opening(replace(firewall, source=connection.source_net), policy, port)
     return Fault.CONNECTION_DROPPED(firewall=firewall.name, address=connection.source, port=port, open_ingress=fix)
 
 
