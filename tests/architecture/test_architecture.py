@@ -32,6 +32,7 @@ HOMES = {  # a library, and the only modules that may import it
     "cryptography": {"wesher.common.wire.keyring"},
     "nacl": {
         "privhelper.owner",
+        "wesher.admin.guests.link",
         "wesher.common.wire.envelope",
         "wesher.common.rpc.key_proof",
         "wesher.common.rpc.sealing",

@@ -151,8 +151,9 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
 
     steps = {state: Finding(severity, _TEXT, fault=MagicMock(remedy=_TEXT)) for severity, state in STEP_STATES.items()}
     examined = {
-        "cli.troubleshooting.why.try_direct_path": MagicMock(),
-        "cli.troubleshooting.why.examine_target": (_TEXT, steps),
+        "admin.diagnosis.question.try_direct_path": MagicMock(),
+        "admin.diagnosis.question._describe_held_name": [],
+        "admin.diagnosis.question.examine_target": (_TEXT, steps),
     }
     yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
 

@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
-from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
-from wesher.admin.control.daemon import Daemon
 from wesher.common.host.programs import find_program
-from wesher.common.output.messages import CommandError, NotPossibleInContainer
-from wesher.common.service.running_helper import find_helper
-
-_LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave in wesher's source)"
+from wesher.common.output.messages import NotPossibleInContainer
 
 _REFUSALS: Final = {
     "gateway": (
@@ -25,7 +18,10 @@ _REFUSALS: Final = {
         "a container cannot change its own settings; turn the token into files with `join --files`, then recreate "
         "wesher's containers with them (docs/guides/containers.md#add-a-node in wesher's source)"
     ),
-    "uninstall": f"a container cannot remove itself; {_LEAVE}",
+    "uninstall": (
+        "a container cannot remove itself; stop and remove wesher's containers "
+        "(docs/guides/containers.md#upgrade-or-leave in wesher's source)"
+    ),
 }
 
 
@@ -42,21 +38,3 @@ def refuse_host_command(command: str, arguments: Sequence[str]) -> None:
     if command == "gateway" and find_program("nft"):
         return
     raise NotPossibleInContainer(_REFUSALS[command])
-
-
-def refuse_to_leave_while_running(daemon: Daemon) -> None:
-    """Refuse `wesher leave` with a CommandError if this container belongs to a running node.
-
-    This raises nothing in any other container, where the command can still unblock the nodes' addresses.
-    """
-    if find_helper(daemon.interface) is not None or _is_listening(daemon):
-        raise CommandError(f"the container engine would restart this node, and it would rejoin; to leave, {_LEAVE}")
-
-
-def _is_listening(daemon: Daemon) -> bool:
-    try:
-        with suppress(ControlSocketError, CommandError):  # it is starting, or busy
-            daemon.get(NodeStatus)
-    except DaemonNotRunning:
-        return False
-    return True

@@ -94,7 +94,7 @@ _COMMANDS: Final = {
     "rpc": _Entry("internal.rpc", ""),
     "service": _Entry("internal.service", ""),
     "upgrade": _Entry("internal.upgrade", ""),
-    "wesher-guests": _Entry("internal.guests", ""),
+    "wesher-guests": _Entry("daemon.guests", ""),
 }
 
 

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import click
 
 from wesher.common.host.reader import delegate
 from wesher.common.output.screen import ERASE_LINE, format_prose, has_colours, making_room, measure_width, paint
-from wesher.common.wording.text import Colour, Line, Name, abbreviate_list, format_table
-
-POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
-
-MAX_NAMES: Final = 5  # per line
+from wesher.common.wording.text import Colour, Line, format_table
 
 _T = TypeVar("_T")
 
@@ -65,38 +60,7 @@ def _get_width() -> int | None:
     return 80 if sys.stdout.isatty() else None
 
 
-def wait_for_nodes(
-    find_lagging: Callable[[], tuple[int, Sequence[Name]]], goal: str, wait: float, ignored: Collection[str] = ()
-) -> Sequence[Name]:
-    """Show progress until all nodes have reached a goal or `wait` seconds have passed. Return those still awaited.
-
-    find_lagging    returns the total number of nodes, and the names of those that haven't reached the goal
-    goal            follows the count in the output, such as "use the new key"
-    ignored         names that the user doesn't want to wait for
-    """
-    deadline = time.monotonic() + wait
-    awaited: Sequence[Name] = ()
-
-    def poll_progress() -> Iterator[str]:
-        """Update `awaited` and yield a progress line, until no node is awaited or time is up."""
-        nonlocal awaited
-        while True:
-            total, lagging = find_lagging()
-            awaited = [name for name in lagging if name.raw not in ignored]
-            line = f"[{total - len(lagging)}/{total}] {goal}"
-            if awaited:
-                line += f", waiting for {abbreviate_list(awaited, MAX_NAMES)}"
-            yield line
-
-            if not awaited or time.monotonic() >= deadline:
-                return
-            time.sleep(POLL_INTERVAL_S)
-
-    _show_progress(poll_progress(), is_terminal=sys.stdout.isatty())
-    return awaited
-
-
-def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
+def show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
     """Print each text that differs from the previous one, overwriting it on a terminal."""
     for text, _ in groupby(texts):
         if is_terminal:  # a line that wraps cannot be replaced

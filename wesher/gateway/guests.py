@@ -179,11 +179,6 @@ def add_guest(text: str, guest: Guest) -> str:
     return f"{text.rstrip()}\n\n{section}\n"
 
 
-def remove_guest(text: str, name: str) -> str:
-    """Return the text of the file without the guest of this name."""
-    return "".join(section for section, guest in _split_sections(text) if guest is None or guest.name != name)
-
-
 def find_keys(text: str, addresses: Iterable[Address]) -> set[str]:
     """Return the keys of the mesh file's guests at these addresses. One that was added by hand can only have such an
     address by chance, and gains nothing by it."""
@@ -205,6 +200,14 @@ def remove_peers(text: str, keys: Collection[str]) -> str:
         if not is_removed:
             kept_sections.append(section)
     return "".join(kept_sections)
+
+
+def select_peers(text: str, keys: Collection[str]) -> str:
+    """Return only the sections of the peers that have these keys."""
+    sections = _SECTION_START.split(text)
+    return "".join(
+        section for section in sections if _is_peer(section) and _read_settings(section).get("publickey") in keys
+    )
 
 
 def remove_all_peers(text: str) -> str:

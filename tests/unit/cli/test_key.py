@@ -175,14 +175,14 @@ def test_on_a_terminal_the_progress_is_one_line(capsys: pytest.CaptureFixture[st
     """It is drawn again only if it has changed. Later output begins on a new line."""
     monkeypatch.setattr(terminal, "_get_width", lambda: 80)
     texts = ["[1/3] have it, waiting for n2", "[1/3] have it, waiting for n2", "[3/3] have it"]
-    terminal._show_progress(texts, is_terminal=True)
+    terminal.show_progress(texts, is_terminal=True)
     assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, waiting for n2\r\x1b[K[3/3] have it\n"
 
 
 def test_on_a_narrow_terminal_the_progress_is_cut(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """A longer line would need two rows, and the next one would replace only the second."""
     monkeypatch.setattr(terminal, "_get_width", lambda: 20)
-    terminal._show_progress(["[1/3] have it, waiting for n2, n3"], is_terminal=True)
+    terminal.show_progress(["[1/3] have it, waiting for n2, n3"], is_terminal=True)
     assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, wait\n"
 
 

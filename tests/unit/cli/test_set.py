@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.command_line import Run
-from wesher.admin.settings import planning
+from wesher.admin.settings import editing, planning
 from wesher.admin.settings.file import SettingsFile
 from wesher.cli.setup import set as command
 from wesher.common.service.instance import read_variables
@@ -20,8 +20,8 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "default" / "wesher"
     monkeypatch.setattr(SettingsFile, "of_service", lambda _: SettingsFile(str(path), str(tmp_path / "lock")))
     monkeypatch.setattr(planning, "can_run_services", lambda: False)
-    monkeypatch.setattr(command.os, "geteuid", lambda: 0)
-    monkeypatch.setattr(command.os, "fchown", lambda *_: None)
+    monkeypatch.setattr(editing.os, "geteuid", lambda: 0)
+    monkeypatch.setattr(editing.os, "fchown", lambda *_: None)
     return path
 
 
@@ -39,7 +39,7 @@ def test_a_stopped_service_gets_its_file_unless_its_command_line_would_win(
     ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unit = {"Id": "wesher.service", "ActiveState": "inactive", "Environment": [], "EnvironmentFiles": [[path, True]]}
-    for module in (command, planning):
+    for module in (editing, planning):
         monkeypatch.setattr(module, "find_service", lambda _: Service(["--profile=wan", "--no-relay"], {}, unit, None))
 
     for word in ("profile=lan", "no-relay="):
@@ -81,7 +81,7 @@ IDENTITY = f'overlay-net = "10.70.0.0/16"\nowners = ["ssh-ed25519 {OWNER}"]\n[db
 def test_only_a_host_outside_any_mesh_takes_its_identity_from_the_file(
     ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch, is_member: bool
 ) -> None:
-    monkeypatch.setattr(command, "is_member", lambda _: is_member)
+    monkeypatch.setattr(editing, "is_member", lambda _: is_member)
     mesh_file = path.parent.with_name("mesh.toml")
     mesh_file.write_text(IDENTITY + "mtu = 1380")
     ask_daemon("set", "node-name=db1")
@@ -95,7 +95,7 @@ def test_only_a_host_outside_any_mesh_takes_its_identity_from_the_file(
 def test_a_file_turns_filtering_off_only_with_consent(
     ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch, rules: str
 ) -> None:
-    monkeypatch.setattr(command, "is_member", lambda _: False)
+    monkeypatch.setattr(editing, "is_member", lambda _: False)
     mesh_file = path.parent.with_name("mesh.toml")
     ask_daemon("set", "node-name=db1")
     mesh_file.write_text(IDENTITY + "allow = []")

@@ -13,7 +13,7 @@ from wesher.gateway.guests import (
     make_file,
     read_guests,
     read_link,
-    remove_guest,
+    remove_peers,
 )
 
 LINK = "[Interface]\nPrivateKey = secret\nAddress = 172.31.87.1/24\nPostUp = wesher gateway\n"
@@ -49,10 +49,10 @@ def test_a_damaged_expiry_is_an_error_rather_than_no_expiry() -> None:
 def test_the_other_guests_and_changes_by_hand_stay_when_one_is_removed() -> None:
     text = add_guest(add_guest(LINK + "MTU = 1300  # by hand\n", PHONE), LAPTOP)
 
-    without = remove_guest(text, "phone")
+    without = remove_peers(text, [PHONE.public_key])
 
     assert read_guests(without) == [LAPTOP]
-    assert remove_guest(without, "laptop").rstrip("\n") == LINK + "MTU = 1300  # by hand"
+    assert remove_peers(without, [LAPTOP.public_key]).rstrip("\n") == LINK + "MTU = 1300  # by hand"
 
 
 def test_a_peer_without_comments_may_reach_nothing() -> None:

@@ -73,14 +73,13 @@ def _read_samples() -> dict[str, Sample]:
         return {}
 
     tunnels = guest_link.read_tunnels()
-    received = guest_link.read_received_bytes()
     samples = {}
     for guest in guests:
         if tunnel := tunnels.get(guest.public_key):
             samples[guest.name] = Sample(
                 endpoint=tunnel.endpoint,
                 last_handshake_s=tunnel.last_handshake_s,
-                received_bytes=received.get(guest.public_key, 0),
+                received_bytes=tunnel.received_bytes,
                 expires_at=guest.expires_at,
             )
     return samples

@@ -14,18 +14,21 @@ import fcntl
 import os
 import socket
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from base64 import b64decode
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final, NamedTuple
 
+from nacl.public import PrivateKey
+
 from privhelper.addressing import Address, Network
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
+from wesher.common.admission.encoding import encode_key
 from wesher.common.config.guests import GUESTS_INTERFACE
-from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
+from wesher.common.config.options import GUESTS_FILE
 from wesher.common.host import clock
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.programs import find_own_command, find_program, run_program, start_detached
@@ -38,11 +41,21 @@ from wesher.common.wire.endpoint import is_private
 from wesher.gateway import state, upkeep
 from wesher.gateway.exit_filter import EXIT_FILTER_FILE, format_exit_filter, read_exit_filter
 from wesher.gateway.exits import is_catch_all
-from wesher.gateway.guests import GuestsLink, has_peers, make_file, read_claim, read_guests, read_link, remove_all_peers
+from wesher.gateway.guests import (
+    GuestsLink,
+    has_peers,
+    make_file,
+    read_claim,
+    read_guests,
+    read_link,
+    remove_all_peers,
+    remove_peers,
+    select_peers,
+)
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT
-from wesher.gateway.settings import adopt_running_rules, read_forwarding, read_overlays
+from wesher.gateway.settings import adopt_running_rules, read_forwarding
 
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"
@@ -53,27 +66,22 @@ _LOCK_FILE: Final = "/run/wesher.guests.lock"
 _PACKAGES: Final = {"wg": "wireguard-tools", "wg-quick": "wireguard-tools", "nft": "nftables", "ip": "iproute2"}
 _INSTALLERS: Final = ("apt install", "dnf install", "zypper install", "pacman -S", "apk add")
 
-_NO_ALLOWED_IPS: Final = "(none)"
+_NONE: Final = "(none)"  # in the output of wg
 
 _USERSPACE_VARIABLE: Final = "WG_QUICK_USERSPACE_IMPLEMENTATION"
-"""Names the program that wg-quick runs, as root, if the kernel has no WireGuard; see cli/internal/guests.py."""
-
-_DEFAULT_NETS: Final = {
-    4: ("172.31.87.0/24", "192.168.187.0/24", "10.187.187.0/24"),
-    6: ("fc57:6573:6865::/64",),  # outside fd00::/8, which is often the overlay net
-}
-"""Candidates for the guests' network, by IP version. The first free one is used: clouds and Docker also take parts of
-172.16.0.0/12."""
+"""Names the program that wg-quick runs, as root, if the kernel has no WireGuard; see cli/daemon/guests.py."""
 
 _NAMES_START_S: Final = 20.0
 _NAMES_TIMEOUT_S: Final = 2.0
 
 
 class GuestTunnel(NamedTuple):
-    """The tunnel to a guest, as WireGuard sees it. Both fields are None before the first handshake."""
+    """The tunnel to a guest, as WireGuard sees it. The first two fields are None before the first handshake."""
 
     endpoint: str | None
     last_handshake_s: int | None
+    allowed_ips: str = ""  # separated by commas; a probe (rpc/probes.py) has none
+    received_bytes: int = 0  # keepalives included
 
 
 @contextmanager
@@ -93,56 +101,84 @@ def lock_file() -> Iterator[str]:
         os.close(lock)
 
 
-def replace_file_and_apply(before: str, after: str) -> None:
-    """Write the file's new text, and update the link, the service and the firewall to match. If that fails, roll
-    everything back, and raise UserError."""
-    save_file(after)
-    try:
-        _update_firewall()
-        _start_or_sync_link()
-    except UserError:
-        save_file(before)
-        with suppress(UserError):
-            _update_firewall()
-        raise
-
-
-def enforce(before: str, after: str) -> Sequence[str]:
+def serve(before: str, after: str) -> Sequence[str]:
     """Change the guests' file from `before` to `after`, update the link and the firewall to match, and return warnings.
 
-    `before` is empty if there is no file yet.
-
-    This is for guests that come from a mesh file. Unlike `replace_file_and_apply`, it rolls nothing back. It adds and
-    removes single peers, since `wg syncconf` would make wireguard-go reopen its socket and lose packets. Raises
-    UserError if a step fails, or the name server doesn't come up.
+    `before` is empty if there is no file yet. Access is withdrawn first and granted last, so nothing has to be rolled
+    back if a step fails with UserError. Peers are added and removed one by one, since `wg syncconf` would make
+    wireguard-go reopen its socket and lose packets.
     """
     link = read_link(after)
     wanted_peers = _list_peers(after)
     # Disconnect the peers that are no longer wanted, or whose address changes.
-    stale_keys = {key for key, addresses in read_routed_peers().items() if wanted_peers.get(key) != addresses}
-    disconnect(stale_keys)
+    disconnect(
+        {key for key, addresses in read_routed_peers().items() if wanted_peers.get(key) not in addresses.split(",")}
+    )
 
     # Stop the link if its key, address or port changes, or if there is no old file to tell. It is started again below.
-    has_old_file = bool(before)
-    if is_up() and (not has_old_file or read_link(before) != link):
-        # wg-quick can't stop a link without a file. If there is no old one, the new one has to do.
-        save_file(before if has_old_file else after)
+    if is_up() and (not before or read_link(before) != link):
+        save_file(before or after)  # wg-quick can't stop a link without a file
         _stop_link()
 
     save_file(after)
     warnings = _apply_forwarding()  # the link must never come up without its firewall rules
     if not is_up():
-        _start_or_sync_link()
+        _start_link()
         # Apply the forwarding again, because some routes can only be added while the link is up. Those routes cut the
         # guests off if the firewall rules are ever deleted (gateway/interlock.py).
         warnings = _apply_forwarding()  # these supersede the first call's warnings
-    _start_gateway_services()
+    upkeep.warn_and_start_services(upkeep.Outcome())  # the watcher and the name server; the caller has the warnings
 
-    _add_missing_peers(wanted_peers)
-    needs_name_server = any(guest.names for guest in read_guests(after))
-    if needs_name_server and not _await_names(link.address.ip):
-        raise CommandError(f"the guests' name server is not responding; see: {_describe_names_log()}")
+    # The whole section counts, because the administrator may have added a preshared key to it.
+    if missing_keys := {key for key, _ in wanted_peers.items() - read_routed_peers().items()}:
+        _run("wg", "addconf", GUESTS_INTERFACE, "/dev/stdin", given=select_peers(after, missing_keys))
     return warnings
+
+
+def roll_back(before: str, after: str) -> None:
+    """Undo `serve` as far as possible. If the link only came up for that change, it goes down again."""
+    with suppress(UserError):
+        if has_peers(before):
+            serve(after, before)
+            return
+        try:
+            _stop_link()
+        finally:
+            save_file(before)
+        _update_firewall()
+
+
+def cut_off(text: str, keys: Collection[str]) -> tuple[str, ...]:
+    """Remove these peers from the link and from its file, which has this `text`, and return any warnings.
+
+    Unlike `serve`, this works with a damaged file. If no guest is left, the link goes too, unless a mesh file has
+    claimed it. Raises UserError if the file can't be written, but the guests are disconnected even then.
+    """
+    new_text = remove_peers(text, keys)
+    if new_text == text:  # none of them is in the file, but they may still be on the running link
+        disconnect(keys)
+        return ()
+
+    try:
+        save_file(new_text)
+    except UserError as error:
+        raise make_unsaved_error(error) from None
+    finally:
+        disconnect(keys)
+
+    # The guests are cut off by now, so a failure to update the firewall or to tear the link down is only a warning.
+    try:
+        if not has_peers(new_text) and not read_claim(new_text):
+            _stop_link()
+            save_file("")
+        _update_firewall()
+    except UserError as error:
+        return (str(error),)
+    return ()
+
+
+def make_unsaved_error(cause: UserError) -> CommandError:
+    return CommandError(f"the removed guests cannot connect here now, but that may not last, because {cause}")
 
 
 def enforce_exit_filter(text: str, exit_filter: ExitFilter) -> None:
@@ -163,21 +199,6 @@ def _apply_forwarding() -> Sequence[str]:
     return upkeep.apply(forwarding).warnings
 
 
-def _start_gateway_services() -> None:
-    """Start the watcher of the forwarding rules and the guests' name server, where needed. This prints no warnings."""
-    nothing_to_warn_about = upkeep.Outcome()
-    upkeep.warn_and_start_services(nothing_to_warn_about)
-
-
-def _add_missing_peers(wanted_peers: Mapping[str, str]) -> None:
-    """Give the running link those of the peers, which are allowed IPs by public key, that it doesn't have yet."""
-    arguments = []
-    for key, addresses in wanted_peers.items() - _read_live_peers().items():
-        arguments += ["peer", key, "allowed-ips", addresses]
-    if arguments:
-        _run("wg", "set", GUESTS_INTERFACE, *arguments)
-
-
 def is_in_force(text: str) -> bool:
     """Return whether the link and the firewall have exactly the file's guests. Raises CommandError if wg fails, and
     ValueError if the `text` or the saved plan is damaged."""
@@ -193,7 +214,7 @@ def is_in_force(text: str) -> bool:
 
 def disconnect(keys: Collection[str]) -> None:
     """Remove these peers from the running link, which ends their sessions. Raises CommandError if any is left."""
-    connected_keys = _read_live_peers().keys() & keys
+    connected_keys = read_tunnels().keys() & keys
     if not connected_keys:
         return
 
@@ -201,18 +222,8 @@ def disconnect(keys: Collection[str]) -> None:
     for key in connected_keys:
         arguments += ["peer", key, "remove"]
     _run("wg", "set", GUESTS_INTERFACE, *arguments)
-    if _read_live_peers().keys() & keys:
+    if read_tunnels().keys() & keys:
         raise CommandError(f"a removed guest is still connected; run: sudo wg-quick down {GUESTS_INTERFACE}")
-
-
-def follow_removal() -> None:
-    """Update the firewall after guests have left the file. If none is left, tear the link down, unless a mesh file has
-    claimed it."""
-    text = read_text(GUESTS_FILE)
-    if has_peers(text) or read_claim(text):
-        _update_firewall()
-    else:
-        tear_down()
 
 
 def _list_peers(text: str) -> dict[str, str]:
@@ -220,26 +231,15 @@ def _list_peers(text: str) -> dict[str, str]:
     return {guest.public_key: str(ip_network(guest.address)) for guest in read_guests(text)}
 
 
-def _read_live_peers() -> dict[str, str]:
-    """Return the allowed IPs of the running link's peers, by public key."""
-    if not is_up():
-        return {}
-    peers = {}
-    for line in _run("wg", "show", GUESTS_INTERFACE, "allowed-ips").splitlines():
-        key, _, addresses = line.partition("\t")
-        peers[key] = addresses
-    return peers
-
-
 def read_routed_peers() -> dict[str, str]:
     """Return the allowed IPs of the live peers that have any, by public key. A probe (rpc/probes.py) has none. Raises
     CommandError if wg fails."""
-    return {key: addresses for key, addresses in _read_live_peers().items() if addresses != _NO_ALLOWED_IPS}
+    return {key: tunnel.allowed_ips for key, tunnel in read_tunnels().items() if tunnel.allowed_ips}
 
 
 def list_unrouted_peers() -> set[str]:
     """Return the keys of the live peers without allowed IPs. Raises CommandError if wg fails."""
-    return {key for key, addresses in _read_live_peers().items() if addresses == _NO_ALLOWED_IPS}
+    return {key for key, tunnel in read_tunnels().items() if not tunnel.allowed_ips}
 
 
 def add_probe(key: str, preshared_key: str, lifetime_s: int) -> None:
@@ -288,36 +288,11 @@ def require_unclaimed(text: str) -> None:
         )
 
 
-def _await_names(address: Address) -> bool:
-    """Wait for the name server at this address, and return whether it has answered in time."""
-    return retry(_NAMES_START_S, lambda: names.is_answering(address, _NAMES_TIMEOUT_S))
-
-
-def _describe_names_log() -> str:
-    if has_systemd():
-        return f"sudo journalctl -u {names.SERVICE}"
-    return f"sudo ss -lntup sport = {NAMES_PORT}"
-
-
-def await_name_server(address: Address, before: str, after: str) -> None:
-    """Wait until the name server answers. If it doesn't, go back to the file's text `before`, and raise UserError."""
-    if _await_names(address):
-        return
-    if before:
-        replace_file_and_apply(after, before)
-    else:
-        tear_down()
-    raise CommandError(
-        f"the guests' name server is not responding, so nothing was changed; see: {_describe_names_log()}"
-    )
-
-
-def tear_down() -> None:
-    """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError if one of these
-    steps fails."""
-    _stop_link()
-    save_file("")
-    _update_firewall()
+def await_name_server(address: Address, outcome: str = "") -> None:
+    """Wait for the name server at this address. If it doesn't answer, raise CommandError, which says the `outcome`."""
+    if not retry(_NAMES_START_S, lambda: names.is_answering(address, _NAMES_TIMEOUT_S)):
+        log = f"sudo journalctl -u {names.SERVICE}" if has_systemd() else f"sudo ss -lntup sport = {NAMES_PORT}"
+        raise CommandError(f"the guests' name server is not responding{outcome}; see: {log}")
 
 
 def _stop_link() -> None:
@@ -353,14 +328,11 @@ def _update_firewall() -> None:
     upkeep.warn_and_start_services(outcome)
 
 
-def _start_or_sync_link() -> None:
-    """Enable and start the link or, if it is up, sync its peers with the file without interrupting other guests."""
-    if is_up():
-        configuration = _run("wg-quick", "strip", GUESTS_INTERFACE)
-        _run("wg", "syncconf", GUESTS_INTERFACE, "/dev/stdin", given=configuration)
-    elif has_systemd():
+def _start_link() -> None:
+    if has_systemd():
         try:
-            _enable_service()
+            _write_drop_in(find_own_command())
+            _run("systemctl", "enable", "--quiet", SERVICE)  # this also makes systemd read the drop-in
             # `start` would do nothing if somebody has removed the link while the service still counts as active.
             _run("systemctl", "restart", SERVICE)
         except CommandError:
@@ -385,11 +357,6 @@ def _is_served_by_root() -> bool:
     with suppress(OSError):
         return os.lstat(_UAPI_SOCKET).st_uid == 0
     return False
-
-
-def _enable_service() -> None:
-    _write_drop_in(find_own_command())
-    _run("systemctl", "enable", "--quiet", SERVICE)  # this also makes systemd read the drop-in
 
 
 def _write_drop_in(wesher: str) -> None:
@@ -495,34 +462,14 @@ def read_tunnels() -> dict[str, GuestTunnel]:
 
     tunnels = {}
     for line in lines[1:]:  # the first describes the link itself
-        key, _, endpoint, _, handshake_at, *_ = line.split("\t")
-        last_handshake_s = None
-        if int(handshake_at) != 0:
-            last_handshake_s = max(0, now - int(handshake_at))
-        tunnels[key] = GuestTunnel(None if endpoint == "(none)" else endpoint, last_handshake_s)
+        key, _, endpoint, allowed_ips, handshake_at, received_bytes, *_ = line.split("\t")
+        tunnels[key] = GuestTunnel(
+            endpoint=None if endpoint == _NONE else endpoint,
+            last_handshake_s=max(0, now - int(handshake_at)) if int(handshake_at) else None,
+            allowed_ips="" if allowed_ips == _NONE else allowed_ips,
+            received_bytes=int(received_bytes),
+        )
     return tunnels
-
-
-def read_received_bytes() -> dict[str, int]:
-    """Return how much each guest has sent, keepalives included, by its public key. Raises CommandError if wg fails."""
-    if not is_up():
-        return {}
-    received_bytes = {}
-    for line in _run("wg", "show", GUESTS_INTERFACE, "transfer").splitlines():
-        key, received, _ = line.split()
-        received_bytes[key] = int(received)
-    return received_bytes
-
-
-def find_public_host(daemon: Daemon) -> str:
-    """Return the address that this node advertises, in brackets if it is IPv6. Raises CommandError if a phone can't
-    reach it."""
-    node = daemon.get(NodeStatus).node
-    address = node.gossip_addr.ip
-    if node.hidden or is_private(address):
-        unreachable = node.local_addr if node.hidden and node.local_addr else address
-        raise CommandError(f"phones cannot reach {unreachable}; run this on a public node, or pass --endpoint")
-    return f"[{address}]" if address.version == 6 else str(address)
 
 
 def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] = ()) -> tuple[Network, ...]:
@@ -553,36 +500,6 @@ def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] 
     return tuple(sorted(networks, key=str))
 
 
-def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:
-    """Return the overlay net, followed by the subnets that this node advertises or accepts."""
-    settings = daemon.settings
-    overlay_net = settings.get("overlay-net", daemon.get(InvitationData).overlay_net)
-    accepted = settings.get_text("accept-routes")
-
-    subnets: list[Network] = []
-    for overlay in read_overlays():
-        if overlay.interface == daemon.interface:
-            subnets += overlay.subnets
-    if accepted:
-        subnets += [route.network for route in parse_accepted_routes(accepted)]
-
-    outside_subnets = [subnet for subnet in dict.fromkeys(subnets) if subnet.network_address not in overlay_net]
-    return (overlay_net, *outside_subnets)
-
-
-def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]) -> Network:
-    """Return a network for the guests that overlaps no local route and none of `networks`: the `wanted` one, or
-    without that, the first free default. Raises CommandError if it is taken, or all defaults are."""
-    taken = [*networks, *list_routed_networks(version)]
-    defaults = [ip_network(text) for text in _DEFAULT_NETS[version]]
-    candidates = defaults if wanted is None else [wanted]
-
-    for net in candidates:
-        if not any(net.overlaps(other) for other in taken):
-            return net
-    raise CommandError(f"this host or the mesh already uses {candidates[0]}; choose another network with --net")
-
-
 def list_routed_networks(version: int) -> list[Network]:
     """Return the networks and addresses in this host's routes, other than the guests'. Raises CommandError if ip(8)
     fails."""
@@ -604,25 +521,16 @@ def make_initial_text(net: Network, port: int) -> str:
     return make_file(GuestsLink(generate_private_key(), address, port), hook)
 
 
-def check_networks(link: GuestsLink, net: Network | None, reach: Sequence[Network]) -> None:
-    """Raise CommandError if --net or --reach doesn't fit the existing link."""
-    link_net = link.address.network
-    if net is not None and net != link_net:
-        raise CommandError(f"the guests already have addresses from {link_net}; leave out --net")
-    for network in reach:
-        if network.version != link_net.version:
-            raise CommandError(
-                f"guests with an address from {link_net} cannot reach {network}; "
-                f"pass IPv{link_net.version} networks to --reach"
-            )
-
-
 def generate_private_key() -> str:
-    return _run("wg", "genkey")
+    return encode_key(bytes(PrivateKey.generate()))
 
 
 def derive_public_key(private_key: str) -> str:
-    return _run("wg", "pubkey", given=private_key)
+    """Raises CommandError for an invalid key, which can only be the one in the link's file."""
+    try:
+        return encode_key(bytes(PrivateKey(b64decode(private_key, validate=True)).public_key))
+    except ValueError:
+        raise CommandError(f"{GUESTS_FILE}: PrivateKey is not a WireGuard key; correct this line") from None
 
 
 def require_programs() -> None:

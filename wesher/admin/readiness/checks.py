@@ -64,4 +64,6 @@ def run_checks(options: StartOptions, service: Service | None = None) -> list[Fi
             continue
         for finding in run_check(check.run, start):
             findings.append(replace(finding, check=check.name, text=adapt_commands(finding.text)))
+    if service is not None:
+        findings += [replace(finding, check="unit") for finding in machine.check_service(service, options.hosts_file)]
     return findings

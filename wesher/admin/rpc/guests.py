@@ -178,7 +178,7 @@ def retire_guests(unit: str, request: RetireGuests) -> Done:
         except UserError as error:
             # Cut the guests off even if the record can't be written, as on a full disk.
             _remove_guests(instance, text, request)
-            raise _make_unsaved_error(error) from None
+            raise guest_link.make_unsaved_error(error) from None
         warnings = _remove_guests(instance, text, request)
 
     problem = read_guest_record(instance).problem
@@ -197,25 +197,7 @@ def _remove_guests(instance: Instance, text: str, unwanted: Retired) -> tuple[st
             raise _make_foreign_error(text, "serves such a guest")
         return ()
 
-    keys |= find_keys(text, unwanted.addresses)
-    new_text = remove_peers(text, keys)
-    if new_text == text:  # none of them is in the file, but they may still be on the running link
-        guest_link.disconnect(keys)
-        return ()
-
-    try:
-        guest_link.save_file(new_text)
-    except UserError as error:
-        raise _make_unsaved_error(error) from None
-    finally:
-        guest_link.disconnect(keys)
-
-    # The guests are cut off by now, so a failure to update the firewall or to tear the link down is only a warning.
-    try:
-        guest_link.follow_removal()
-    except UserError as error:
-        return (str(error),)
-    return ()
+    return guest_link.cut_off(text, keys | find_keys(text, unwanted.addresses))
 
 
 def _make_foreign_error(text: str, what: str) -> CommandError:
@@ -223,10 +205,6 @@ def _make_foreign_error(text: str, what: str) -> CommandError:
     claim = read_claim(text)
     unit = claim.unit if claim else "another"
     return CommandError(f"{unit}.service {what} on this host; if that is your mesh, correct `unit` in its section")
-
-
-def _make_unsaved_error(cause: UserError) -> CommandError:
-    return CommandError(f"the removed guests cannot connect here now, but that may not last, because {cause}")
 
 
 def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
@@ -241,14 +219,18 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
         belongs_to_other_mesh = _is_foreign(text, instance)
         old_text = "" if belongs_to_other_mesh else text  # nothing of another mesh's file is carried over
         if request.net is None:
-            _stop_serving(old_text)
+            if read_claim(old_text):
+                _refuse_dropping_manual_guests(read_guests(old_text), wanted=())
+                guest_link.make_dormant(old_text)
             return Done()
 
         if belongs_to_other_mesh:
             guest_link.require_unclaimed(text)  # raises if the other mesh is still using the link
         _check_request(request, instance)
         guest_link.require_programs()
-        _check_expiry_support(request)
+        # An expiry that nft can't load would leave this host without any of its rules at the next boot.
+        if any(guest.expires_at is not None for guest in request.guests) and not can_expire_guests():
+            raise CommandError("guests cannot expire here, which takes nftables 0.9.3 and Linux 5.4; upgrade this host")
 
         present_guests = read_guests(old_text)
         wanted_guests = list(_convert_guests(request, daemon, present_guests))
@@ -259,17 +241,12 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
         if request.sealed_key:
             new_text = replace_private_key(new_text, _open_sealed_key(request.sealed_key, settings, instance))
         new_text = _add_guests(new_text, wanted_guests)
-        warnings = guest_link.enforce(old_text, new_text)
+        warnings = guest_link.serve(old_text, new_text)
+        if any(guest.names for guest in wanted_guests):
+            guest_link.await_name_server(read_link(new_text).address.ip)
 
     host_warnings = _list_warnings(request, read_link(new_text).port, daemon.interface)
     return Done(warnings=(*warnings, *host_warnings))
-
-
-def _stop_serving(text: str) -> None:
-    """Make the link dormant if a mesh file has claimed it. Raises CommandError if it has a guest added by hand."""
-    if read_claim(text):
-        _refuse_dropping_manual_guests(read_guests(text), wanted=())
-        guest_link.make_dormant(text)
 
 
 def _add_guests(text: str, guests: Sequence[Guest]) -> str:
@@ -383,34 +360,15 @@ def _check_guests(guests: Sequence[protocol.Guest], net: Network, retired: Retir
         used_identifiers |= identifiers
 
 
-def _check_expiry_support(request: ServeGuests) -> None:
-    """Refuse an expiry that nft can't load, which would leave this host without any of its rules at the next boot."""
-    if any(guest.expires_at is not None for guest in request.guests) and not can_expire_guests():
-        raise CommandError("guests cannot expire here, which takes nftables 0.9.3 and Linux 5.4; upgrade this host")
-
-
-def _collect_excepted_networks(guests: Sequence[Guest]) -> set[Network]:
-    """Return the destinations that any of the `guests` is kept from reaching through its exit."""
-    networks: set[Network] = set()
-    for guest in guests:
-        networks.update(guest.excepted)
-    return networks
-
-
-def _list_forbidden_addresses(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> tuple[Network, ...]:
-    """Return the public addresses of this node and its router, which guests must not reach through this exit node.
-
-    If a lookup fails, the addresses that are forbidden to the `present` guests stay forbidden.
-    """
-    if not any(guest.has_exit for guest in request.guests):
-        return ()
-    return guest_link.list_outer_addresses(daemon, request.host, _collect_excepted_networks(present))
-
-
 def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
     """Yield the request's guests in the form in which the link's file stores them. `present` are the guests that the
     file has now."""
-    forbidden_addresses = _list_forbidden_addresses(request, daemon, present)
+    # No exit may lead to the public addresses of this node and its router. If a lookup fails, the present ones stay.
+    forbidden_addresses: tuple[Network, ...] = ()
+    if any(guest.has_exit for guest in request.guests):
+        former_addresses = {network for guest in present for network in guest.excepted}
+        forbidden_addresses = guest_link.list_outer_addresses(daemon, request.host, former_addresses)
+
     for guest in request.guests:
         if not guest.public_key or not guest.address:  # only for mypy: `_check_guests` has refused such a guest
             continue
@@ -454,8 +412,9 @@ def _make_link_text(old_text: str, net: Network, claim: Claim, overlay_net: Netw
         initial_text = guest_link.make_initial_text(net, claim.port)
         return claim_link(initial_text, claim, net, claim.port)
 
+    # A router may forward the claim's port to another listening port. So that is kept, unless the claim changes.
     old_link = read_link(old_text)
-    listen_port = _choose_listen_port(old_link.port, read_claim(old_text), claim)
+    listen_port = old_link.port if read_claim(old_text) in (None, claim) else claim.port
 
     # Check the network and the port if they are new. If the link is dormant (down, and only kept for its key), check
     # the old ones too, because another program may have started to use them.
@@ -465,17 +424,6 @@ def _make_link_text(old_text: str, net: Network, claim: Claim, overlay_net: Netw
     if is_dormant or listen_port != old_link.port:
         _require_free_port(listen_port)
     return claim_link(old_text, claim, net, listen_port)
-
-
-def _choose_listen_port(old_listen_port: int, old_claim: Claim | None, new_claim: Claim) -> int:
-    """Return the port on which the link is to listen.
-
-    Guests connect to the claim's port, and a router may forward that to a different listening port. So the listening
-    port is kept, unless an existing claim changes.
-    """
-    if old_claim is None or old_claim == new_claim:
-        return old_listen_port
-    return new_claim.port
 
 
 def _require_free_net(net: Network, overlay_net: Network) -> None:

@@ -273,14 +273,7 @@ def _leave_login_session() -> None:
 
 
 def _find_login_fault(file: SettingsFile) -> str:
-    """Wait for the owner to log in again. Return the fault if they don't, or "" if there is none."""
-    if _await_owner(file):
-        return ""
-    return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
-
-
-def _await_owner(file: SettingsFile) -> bool:
-    """Wait for the owner to log in again, and return whether they have done so in time.
+    """Wait for the owner to log in again. Return the fault if they don't, or "" if there is none.
 
     This creates an empty file as a flag, which the owner's poll deletes (see `report`).
     """
@@ -291,8 +284,8 @@ def _await_owner(file: SettingsFile) -> bool:
     try:
         os.unlink(flag)
     except FileNotFoundError:  # the poll has deleted it
-        return True
-    return False
+        return ""
+    return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
 
 
 def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:

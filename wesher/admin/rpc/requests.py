@@ -22,6 +22,7 @@ from wesher.admin.rpc.guests import (
     serve_guests,
 )
 from wesher.admin.rpc.probes import admit_probe, dismiss_probe
+from wesher.admin.settings.editing import update_setup_for_unit
 from wesher.admin.settings.planning import (
     CutsConnections,
     get_daemon,
@@ -32,9 +33,7 @@ from wesher.common.rpc import protocol
 from wesher.common.rpc.diagnosis import ExamineDevice, ExamineFirewall, ExamineRoute, ExamineService, ExamineTunnel
 from wesher.common.rpc.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
 from wesher.common.rpc.rules_reports import RulesReports
-from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import NoUnit
-from wesher.common.wording.advice import update_setup
 
 
 def decode_request(data: bytes) -> object:
@@ -44,9 +43,7 @@ def decode_request(data: bytes) -> object:
 
 def answer(unit: str, request: object) -> object:
     """Carry out a request about the service `unit`, and return the answer, which is a Refusal if that has failed."""
-    instance = Instance.of_unit(unit).name
-    if instance:
-        update_setup(interface=instance)
+    update_setup_for_unit(unit)
     handler = _HANDLERS[type(request)]
     if handler.needs_root:
         keep_root()

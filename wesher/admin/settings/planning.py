@@ -107,6 +107,11 @@ class SettingsPlan(NamedTuple):
         return self.new_policy.turns_filtering_off(self.old_policy)
 
     @property
+    def opens_on_purpose(self) -> bool:
+        """Whether the plan writes an empty WESHER_ALLOW where there was none, which marks the node as open."""
+        return not self.settings.has("allow") and read_variables(self.text).get(ALLOW) == ""
+
+    @property
     def digest(self) -> str:
         """A hash that is the same only for the same change to the same settings."""
         present = sorted(self.settings.variables.items())

@@ -2,30 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, make_click_option
+from wesher.cli.start_options import collect_options
 from wesher.common.config.options import DAEMON_OPTIONS
-from wesher.common.config.start_options import OptionConflict, StartOptions
+from wesher.common.config.start_options import OptionConflict
 from wesher.launcher.launch import launch, launch_agent, launch_wireguard_go
 from wesher.launcher.plan import make_plan
 from wesher.version import VERSION
 
 _WIREGUARD_GO_OPTIONS: Final = ("interface", "user", "sandbox")
-
-
-def collect_options(values: Mapping[str, Any]) -> StartOptions:
-    """Return the running command's options, given the keyword arguments that click passed to it."""
-    sources = {name.replace("_", "-"): click.get_current_context().get_parameter_source(name) for name in values}
-    return StartOptions.from_values(
-        values,
-        explicit_names={name for name, source in sources.items() if source is not ParameterSource.DEFAULT},
-        command_line_names={name for name, source in sources.items() if source is ParameterSource.COMMANDLINE},
-    )
 
 
 def _run_agent(**values: Any) -> None:

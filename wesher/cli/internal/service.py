@@ -15,7 +15,7 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import IdentityRecord
 from wesher.admin.settings.loading import load_settings, prepare_agent_start, run_by_hand
 from wesher.admin.settings.service import rerun_earlier_units, undo_abandoned_trial, undo_abandoned_trial_at_start
-from wesher.common.host.release import find_release
+from wesher.cli.release import require_release
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
@@ -132,14 +132,3 @@ def remove() -> None:
 def _echo_if_possible(line: str) -> None:
     with suppress(OSError):  # the login may be gone
         click.echo(line)
-
-
-def require_release() -> str:
-    """Return the directory of this release. Raises UserError if wesher wasn't installed from a release file, or if the
-    user isn't root."""
-    release = find_release()
-    if release is None:
-        raise UserError("this wesher was not installed from a release file; remove it with the tool that installed it")
-    if os.geteuid() != 0:
-        raise UserError("this needs root; use sudo")
-    return release

@@ -6,7 +6,7 @@ import click
 
 from wesher.admin.approvals.reminders import remind_of_installed_approvals
 from wesher.admin.installer.uninstall import uninstall as remove_installation
-from wesher.cli.internal.service import require_release
+from wesher.cli.release import require_release
 from wesher.cli.terminal import show
 from wesher.common.host.signals import ignore_signals
 

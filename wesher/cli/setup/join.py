@@ -11,7 +11,7 @@ from wesher.admin.joining.first_tunnel import describe_membership
 from wesher.admin.joining.join import join_with_key, join_with_token, open_service
 from wesher.admin.joining.pod import admit_pod, write_pod_files
 from wesher.cli.options import complete_service
-from wesher.cli.setup.secret import read_secret
+from wesher.cli.secret import read_secret
 from wesher.cli.terminal import say, show
 from wesher.common.admission.token import Invitation, decode_token, is_token
 from wesher.common.config.options import parse_cluster_key, parse_join, parse_owners

@@ -1,54 +1,29 @@
-"""`wesher key`: show the cluster keys and who has them, and rotate the key across the mesh.
-
-A rotation has two steps: every node receives the new key, and then every node encrypts with it. The command waits for
-all nodes after each step. It can be interrupted and resumed on any node (agent/keys/rotation.py).
-"""
+"""`wesher key`: show the cluster keys and who has them, and rotate the key across the mesh."""
 
 from __future__ import annotations
 
-import base64
 import json
-import time
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from enum import Enum
 from functools import partial
 from typing import Final
 
 import click
 from click.core import ParameterSource
 
-from wesher.admin.control.command_answers import Key, Keys, ListedKey, ReplacedKey, Rotation, UsedKey
+from wesher.admin.control.command_answers import Key, Keys, ListedKey, Rotation
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.keys import MAX_NAMES, KeyRotation, replace_key, start_rotation
 from wesher.cli.options import OptionType, pass_daemon
-from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, show, show_text, wait_for_nodes
+from wesher.cli.terminal import show, show_progress, show_table
 from wesher.common.config.options import OPTIONS_BY_NAME
 from wesher.common.host.clock import EPOCH_2020
-from wesher.common.output.messages import CommandError
-from wesher.common.output.screen import paint
 from wesher.common.output.secret import make_output_private
 from wesher.common.parsing.bounded_json import to_json
-from wesher.common.wording.text import Colour, Name, abbreviate_list, format_duration, format_table
-from wesher.launcher.keys import read_key_file
-
-
-class _Goal(Enum):
-    """What a rotation waits for all nodes to do, in the words of its messages."""
-
-    HAVE_KEY = "have the new key"
-    USE_KEY = "use the new key"
-
-
-"""The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""
-
-_MAX_ATTEMPTS: Final = 5
-"""How many times to start over when another key supersedes ours. An attacker may have just injected such keys."""
+from wesher.common.wording.text import abbreviate_list, format_duration
 
 _DURATION_TYPE: Final = OptionType(OPTIONS_BY_NAME["forget-after"])
-
-
-class _KeyReplacedError(CommandError):
-    """Another rotation has superseded our new key."""
 
 
 @click.group()
@@ -85,16 +60,10 @@ def key_list(*, as_json: bool, daemon: Daemon) -> None:
         click.echo(json.dumps(to_json(answer), indent=2))
         return
 
-    heading, *rows = _format_key_table(answer)
-    show_text("\n".join([paint(heading, Colour.HEADING), *rows]))
+    headings = ("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")
+    show_table([headings, *(_make_key_row(entry, answer) for entry in answer.keys)])
     for remark in _list_key_remarks(answer):
         show(remark)
-
-
-def _format_key_table(answer: Keys) -> Iterator[str]:
-    headings = ("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")
-    rows = [_make_key_row(entry, answer) for entry in answer.keys]
-    yield from format_table([headings, *rows])
 
 
 def _list_key_remarks(answer: Keys) -> Iterator[str]:
@@ -183,15 +152,20 @@ def key_rotate(
     """
     if key_file is not None:
         _refuse_rotation_options()
-        _switch_to_key_file(key_file, daemon)
+        fingerprint = replace_key(daemon, key_file).fingerprint
+        show(f"this node now has only cluster key {fingerprint}, and cannot talk to nodes that lack it")
         return
+
+    def show_start(rotation: Rotation) -> None:
+        for line in _format_rotation_start(rotation, dry_run=dry_run):
+            show(line)
 
     try:
         if dry_run:
-            _start_rotation(grace, daemon, dry_run=True)
+            show_start(start_rotation(daemon, grace, dry_run=True))
             return
-        rotation = _distribute_and_activate_key(grace, without, wait, daemon)
-        _wait_for_key(str(rotation.fingerprint), _Goal.USE_KEY, without, wait, daemon)
+        show_lines = partial(show_progress, is_terminal=sys.stdout.isatty())
+        rotation = KeyRotation(daemon, without, wait, show_start, show_lines).run(grace)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
     show(f"done: the old key stays valid for {format_duration(rotation.grace)}")
@@ -203,41 +177,6 @@ def _refuse_rotation_options() -> None:
     for name in ("grace", "dry_run", "without", "wait"):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--key-file cannot be used with --{name.replace('_', '-')}; pass only one of them")
-
-
-def _switch_to_key_file(key_file: str, daemon: Daemon) -> None:
-    """Replace all of this node's cluster keys with the one in `key_file`."""
-    encoded_key = base64.b64encode(read_key_file(key_file)).decode("ascii")
-    answer = daemon.post(ReplacedKey, {"cluster_key": encoded_key})
-    show(f"this node now has only cluster key {answer.fingerprint}, and cannot talk to nodes that lack it")
-
-
-def _distribute_and_activate_key(grace: float, without: tuple[str, ...], wait: float, daemon: Daemon) -> Rotation:
-    """Start a rotation, wait until the nodes have its key, and tell them to use it. The nodes in `without` are not
-    waited for.
-
-    If another key supersedes ours, start over. Raises CommandError after _MAX_ATTEMPTS, or if a node takes too long.
-    """
-    attempts_left = _MAX_ATTEMPTS
-    while True:
-        rotation = _start_rotation(grace, daemon, dry_run=False)
-        fingerprint = str(rotation.fingerprint)
-        try:
-            _wait_for_key(fingerprint, _Goal.HAVE_KEY, without, wait, daemon)
-            _activate_key(fingerprint, without, wait, daemon)
-            return rotation
-        except _KeyReplacedError:
-            attempts_left -= 1
-            if attempts_left == 0:
-                raise
-
-
-def _start_rotation(grace: float, daemon: Daemon, *, dry_run: bool) -> Rotation:
-    """Have the daemon start a rotation, or continue an unfinished one, and print which."""
-    rotation = daemon.post(Rotation, {"grace": int(grace), "dry_run": dry_run})
-    for line in _format_rotation_start(rotation, dry_run=dry_run):
-        show(line)
-    return rotation
 
 
 def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:
@@ -254,42 +193,3 @@ def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:
     if answer.failed:
         names = abbreviate_list(answer.failed, MAX_NAMES)
         yield f"failed nodes: {names}; they will get the key if they return within {grace}"
-
-
-def _activate_key(fingerprint: str, without: tuple[str, ...], wait: float, daemon: Daemon) -> None:
-    """Tell all nodes to encrypt with this key. The daemon refuses while a node that has just joined lacks it, so retry
-    for `wait` seconds. Raises CommandError after that, or if the key is superseded."""
-    deadline = time.monotonic() + wait
-    while True:
-        try:
-            daemon.post(UsedKey, {"fingerprint": fingerprint, "without": without})
-            return
-        except CommandError:
-            if time.monotonic() >= deadline:
-                raise
-            _find_lagging_nodes(fingerprint, _Goal.HAVE_KEY, daemon)  # only to raise if the key is superseded
-            time.sleep(POLL_INTERVAL_S)
-
-
-def _wait_for_key(fingerprint: str, goal: _Goal, skipped: tuple[str, ...], wait: float, daemon: Daemon) -> None:
-    """Show progress until all nodes but the `skipped` ones have reached the `goal`. Raises CommandError after `wait`
-    seconds, or if the key is superseded."""
-    find_lagging = partial(_find_lagging_nodes, fingerprint, goal, daemon)
-    lagging = wait_for_nodes(find_lagging, goal.value, wait, skipped)
-    if lagging:
-        names = abbreviate_list(lagging, MAX_NAMES)
-        raise CommandError(
-            f"not all nodes {goal.value} after {format_duration(wait)}: {names}; run the command again to continue, "
-            "or skip a node with --without NAME"
-        )
-
-
-def _find_lagging_nodes(fingerprint: str, goal: _Goal, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
-    """Return the size of the mesh and the nodes that haven't reached the `goal` with this key. Raises
-    _KeyReplacedError if the key is superseded."""
-    answer = daemon.get(Keys)
-    for key in answer.keys:
-        if key.fingerprint == fingerprint and key.state != "replaced":  # a replaced key is never used again
-            lagging = key.without if goal is _Goal.HAVE_KEY else key.not_using
-            return answer.size, lagging
-    raise _KeyReplacedError(f"another rotation has replaced key {fingerprint}; see: sudo wesher key list")

@@ -17,8 +17,7 @@ from tests.unit.command_line import Run
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.proof import Proof
-from wesher.admin.settings import planning, verdict
-from wesher.cli.setup import set as command
+from wesher.admin.settings import editing, planning, verdict
 from wesher.common.metadata.node import RELAY_FLAG, AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.common.output.messages import CommandError
 from wesher.common.service.systemd import Service
@@ -76,7 +75,7 @@ def test_a_shared_port_and_the_last_relay_only_go_by_force(
     saved = SimpleNamespace(
         cluster_key=bytes(32), nodes=[make_saved_node("relay", RELAY_FLAG), make_saved_node("frugal", 0)]
     )
-    for module in (command, planning):
+    for module in (editing, planning):
         monkeypatch.setattr(module, "find_service", lambda _: Service([], {}, unit, None))
     monkeypatch.setattr(Daemon, "get", get)
     monkeypatch.setattr(StateFile, "load", lambda _: saved)

@@ -283,14 +283,8 @@ class Node(FakeHost):
 
     def run_program(self, *command: str, given: str = "") -> str:
         match command:
-            case ("wg", "genkey"):
-                return make_guest_key(next(_host.counter))
-            case ("wg", "pubkey"):
-                return _derive_public_key(given)
-            case ("wg", "show", _, "allowed-ips"):
-                return "\n".join(f"{key}\t{net}" for key, net in self.peers.items())
             case ("wg", "show", _, "dump"):
-                return "\n".join(["the link", *(f"{key}\t(none)\t(none)\t{net}\t1" for key, net in self.peers.items())])
+                return "\n".join(["the link", *(f"{key}\t-\t(none)\t{net}\t1\t0" for key, net in self.peers.items())])
             case ("ip", *_):
                 accepted = Settings(self.settings).parse("accept-routes") or ()
                 return "\n".join(f"{route.network} dev wgoverlay" for route in accepted)
@@ -298,12 +292,10 @@ class Node(FakeHost):
             case ("wg", "set", _, "peer", key, "preshared-key", _):
                 self.peers[key] = "(none)"
             case ("wg", "set", _, *words):
-                for change in " ".join(words).split("peer ")[1:]:
-                    key, action, *net = change.split()
-                    if action == "remove":
-                        del self.peers[key]
-                    else:
-                        self.peers[key] = net[0]
+                for key in words[1::3]:  # peer KEY remove
+                    del self.peers[key]
+            case ("wg", "addconf", *_):
+                self.peers |= {guest.public_key: str(ip_network(guest.address)) for guest in read_guests(given)}
 
             case ("wg-quick", "up", _):
                 text = files.read_text(_GUESTS_FILE)
@@ -442,7 +434,8 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         guest_link.is_up: lambda: _host.node.peers is not None,
         guest_link.require_programs: _ignore,
         guest_link.start_detached: _ignore,
-        guest_link._await_names: lambda _: True,
+        guest_link.await_name_server: _ignore,
+        guest_link.generate_private_key: lambda: make_guest_key(next(_host.counter)),
         guest_requests.can_expire_guests: lambda: True,
         guest_requests.read_private_key: lambda *_: bytes(_host.node.private_key),
         guest_requests.check_port: _ignore,
