@@ -213,14 +213,14 @@ INTERRUPTED_WHILE_ROOT_WORKS = """
 import signal, time
 from wesher.common.host import reader
 
-def serve_and_lose_the_cpu(connection, serve=reader._serve):
+def serve_and_lose_the_cpu(connection, offered, serve=reader._serve):
     try:
-        serve(connection)
+        serve(connection, offered)
     finally:
         time.sleep(0.3)
 
 reader._serve = serve_and_lose_the_cpu
-press_ctrl_c = reader.delegate(signal.raise_signal, signal.SIGINT)
+press_ctrl_c = reader.delegate(reader.RootCall.MEASURE_TERMINAL, signal.raise_signal, signal.SIGINT)
 with reader.read_without_root(()):
     with reader.drop_root_after_opening():
         pass
@@ -236,6 +236,25 @@ def test_one_ctrl_c_interrupts_the_reader_once(agent: Agent) -> None:
     """A second KeyboardInterrupt would land in the command's cleanup, and print a traceback."""
     done = agent.run("env", "--default-signal=INT", find_python(), "-I", "-c", INTERRUPTED_WHILE_ROOT_WORKS)
     assert (done.returncode, done.stdout, done.stderr) == (0, "cleaned up\n", "")
+
+
+MAKES_A_CALL = """
+import os, sys
+from wesher.common.host import reader
+
+get_uid = reader.delegate(reader.RootCall.LIST_GUESTS, os.getuid)
+if sys.argv[1:]:
+    reader.enable(reader.RootCall.LIST_GUESTS)
+with reader.read_without_root(()):
+    with reader.drop_root_after_opening():
+        pass
+    print(get_uid())
+"""
+
+
+@pytest.mark.parametrize(("words", "uid"), [(["enabled"], 0), ([], READER_ID)])
+def test_root_only_serves_the_calls_that_the_command_has_enabled(agent: Agent, words: list[str], uid: int) -> None:
+    assert agent.run(find_python(), "-I", "-c", MAKES_A_CALL, *words).stdout == f"{uid}\n"
 
 
 ONLY_ROOT_IMPORTS = """

@@ -9,7 +9,8 @@ from typing import TypeVar
 
 import click
 
-from wesher.common.host.reader import delegate
+from wesher.common.host.reader import delegated
+from wesher.common.host.root_calls import RootCall
 from wesher.common.output.screen import ERASE_LINE, format_prose, has_colours, making_room, measure_width, paint
 from wesher.common.wording.text import Colour, Line, format_table
 
@@ -51,7 +52,7 @@ def say(prose: str) -> None:
         click.echo(format_prose(prose, sys.stderr), err=True)
 
 
-@delegate
+@delegated(RootCall.MEASURE_TERMINAL)
 def _get_width() -> int | None:
     """Return the terminal's width in characters, or None if the output isn't a terminal."""
     width = measure_width(sys.stdout)

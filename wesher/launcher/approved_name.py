@@ -27,6 +27,7 @@ from privhelper.record import NAMES_LINE_BYTES, Record
 from wesher.common.admission.own_certificate import find_approved_name
 from wesher.common.config.options import parse_node_name
 from wesher.common.host.reader import call_in_reader, delegate
+from wesher.common.host.root_calls import RootCall
 from wesher.common.host.users import Credentials
 from wesher.common.output.messages import UserError
 from wesher.common.state.file import read_state_bytes
@@ -94,7 +95,7 @@ def _ask_reader(
     """
     # The reader must not inherit the private node key in its memory, so root reads the files after the fork. When the
     # reader calls `read_files`, root's process runs `_read_files`, and sends back the public key and the state.
-    read_files = delegate(_read_files, key_dir, interface, state_file)
+    read_files = delegate(RootCall.READ_KEY_AND_STATE, _read_files, key_dir, interface, state_file)
 
     def find_name() -> str:
         try:
@@ -110,7 +111,7 @@ def _ask_reader(
         return find_approved_name(saved.statements, public_key, owners, net, token_names) or _CANNOT_TELL
 
     try:
-        return call_in_reader(lambda: find_name().encode("ascii")).decode("ascii")
+        return call_in_reader(lambda: find_name().encode("ascii"), RootCall.READ_KEY_AND_STATE).decode("ascii")
     except (UserError, ValueError):
         return _CANNOT_TELL
 

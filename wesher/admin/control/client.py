@@ -23,6 +23,7 @@ from wesher.admin.control.answers import Failure
 from wesher.admin.control.public_answers import PublicView
 from wesher.common.host.reader import delegate, drop_root_after_opening
 from wesher.common.host.release import is_in_container
+from wesher.common.host.root_calls import RootCall
 from wesher.common.ipc.control_socket import connect_control_socket
 from wesher.common.ipc.public_file import request_view
 from wesher.common.output.messages import CommandError, UserError
@@ -180,7 +181,7 @@ def _exchange(
     socket_path: str, request: bytes, timeout_s: float, *, timeout_covers: _TimeoutScope = "whole_response"
 ) -> Generator[bytes, None, None]:
     """Send `request` and yield the response in chunks. Raises OSError if the connection fails or times out."""
-    connect = delegate(connect_control_socket, socket_path)
+    connect = delegate(RootCall.CONNECT_TO_AGENT, connect_control_socket, socket_path)
     with drop_root_after_opening():
         deadline = time.monotonic() + timeout_s
         connection = _connect_before(connect, deadline)

@@ -12,6 +12,7 @@ from wesher.admin.control import client
 from wesher.admin.control.client import AccessDenied, Answer, DaemonNotRunning
 from wesher.common.config.options import OPTIONS_BY_NAME
 from wesher.common.host.reader import delegate
+from wesher.common.host.root_calls import RootCall
 
 if TYPE_CHECKING:
     from wesher.admin.control.public_answers import PublicView
@@ -38,7 +39,10 @@ class Daemon:
         """The control socket. An instance such as wesher@lab has its own directory, RUNTIME_DIR-INTERFACE. If that
         exists, we look only there, because another agent could have put a socket of that name in the shared one."""
         own_directory = f"{self.runtime_dir}-{self.interface}"
-        has_own_directory = delegate(os.path.isdir, own_directory)() and own_directory != _HELPER_DIRECTORY
+        has_own_directory = (
+            delegate(RootCall.FIND_RUNTIME_DIRECTORY, os.path.isdir, own_directory)()
+            and own_directory != _HELPER_DIRECTORY
+        )
         directory = own_directory if has_own_directory else self.runtime_dir
         return f"{directory}/{self.interface}.sock"
 
@@ -78,7 +82,9 @@ class Daemon:
     @contextmanager
     def _explain_absence(self) -> Iterator[None]:
         """If the daemon isn't running but is installed as a service, add the service's state to the error."""
-        describe_service = delegate(_describe_stopped_service, self.interface)  # without D-Bus, only root can ask
+        describe_service = delegate(
+            RootCall.DESCRIBE_STOPPED_SERVICE, _describe_stopped_service, self.interface
+        )  # without D-Bus, only root can ask
         try:
             yield
         except DaemonNotRunning:

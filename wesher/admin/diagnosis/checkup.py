@@ -26,6 +26,7 @@ from wesher.admin.guests.listing import read_guests_file
 from wesher.common.findings import Finding, Severity, warning
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.reader import delegate
+from wesher.common.host.root_calls import RootCall
 from wesher.common.output.screen import progress
 from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import Instance
@@ -65,7 +66,9 @@ class _HostFacts(NamedTuple):
 
 def check_health(daemon: Daemon) -> Checkup:
     """Run all the checks. This tests the tunnels, which may take seconds."""
-    inspect_host = delegate(_inspect_host, daemon)  # before the first query to the daemon, which drops root
+    inspect_host = delegate(
+        RootCall.INSPECT_HOST, _inspect_host, daemon
+    )  # before the first query to the daemon, which drops root
 
     status = daemon.get(NodeStatus)
     if status.problems or status.refused:

@@ -21,7 +21,8 @@ from wesher.common.config.options import GUESTS_FILE
 from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.files import read_text
-from wesher.common.host.reader import delegate
+from wesher.common.host.reader import delegated
+from wesher.common.host.root_calls import RootCall
 from wesher.common.waiting import FOREVER, poll
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.faults import Fault
@@ -61,7 +62,7 @@ class Sighting:
         return len(set(self.endpoints)) < len(self.endpoints)
 
 
-@delegate
+@delegated(RootCall.SAMPLE_GUESTS)
 def _read_samples() -> dict[str, Sample]:
     """Return the samples of the guests that are on the guests' interface, by their names. There are none for a user
     other than root, or if the guests' file is damaged. Raises CommandError if the interface cannot be read."""
@@ -85,7 +86,7 @@ def _read_samples() -> dict[str, Sample]:
     return samples
 
 
-@delegate
+@delegated(RootCall.READ_GUESTS_PORT)
 def _read_link_port() -> int:
     return read_port(read_text(GUESTS_FILE))
 

@@ -13,12 +13,12 @@ import socket
 import struct
 import time
 from contextlib import suppress
-from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
-from wesher.common.host.reader import delegate, delegate_with_record
+from wesher.common.host.reader import delegated
+from wesher.common.host.root_calls import RootCall
 
 
 class _Icmp(NamedTuple):
@@ -53,7 +53,7 @@ def measure_round_trip(
     return _ping(_REQUEST.pack(address.version == 6, address.packed, size, round(timeout_s * 1000)))
 
 
-@partial(delegate_with_record, is_slow=True)
+@delegated(RootCall.PING)
 def _ping(record: bytes) -> float | None:
     """Do the work of `measure_round_trip`, whose arguments are packed into `record` as a _REQUEST."""
     is_ipv6, packed, packet_bytes, timeout_ms = _REQUEST.unpack(record)
@@ -124,7 +124,7 @@ def can_ping(address: Address) -> bool:
     return address.version in _list_usable_versions()
 
 
-@delegate
+@delegated(RootCall.LIST_PING_VERSIONS)
 def _list_usable_versions() -> list[int]:
     usable = []
     for version, icmp in _ICMP.items():
@@ -133,7 +133,7 @@ def _list_usable_versions() -> list[int]:
     return usable
 
 
-@delegate
+@delegated(RootCall.DESCRIBE_PING_BAN)
 def describe_ping_ban() -> str:
     return f"group {os.getegid()} may not send pings here (see net.ipv4.ping_group_range)"
 

@@ -21,6 +21,7 @@ from wesher.common.findings import Finding
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.reader import delegate
+from wesher.common.host.root_calls import RootCall
 from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import progress
 from wesher.common.wording.advice import adapt_commands
@@ -44,7 +45,9 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
 
     Raises CommandError if there is an `other`, and either of the two is a guest or has a port.
     """
-    read_ingress = delegate(_read_ingress, daemon)  # before contacting the daemon, which drops root
+    read_ingress = delegate(
+        RootCall.READ_INGRESS, _read_ingress, daemon
+    )  # before contacting the daemon, which drops root
     status = daemon.get(NodeStatus)
     is_port = other and other.isdecimal() and Name(other) != status.node.name and not _is_peer(Name(other), status)
     if is_port:  # NODE PORT, as for nc or telnet

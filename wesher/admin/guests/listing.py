@@ -10,7 +10,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from wesher.common.config.options import GUESTS_FILE
-from wesher.common.host.reader import delegate
+from wesher.common.host.reader import delegated
+from wesher.common.host.root_calls import RootCall
 from wesher.common.output.messages import UserError
 
 
@@ -47,7 +48,7 @@ def read_guests_file() -> str:
     return ""
 
 
-@delegate
+@delegated(RootCall.LIST_GUESTS)
 def read_guest_list() -> GuestList:
     """Like `list_guests`, for the present file, and with an error as the `problem`."""
     text = read_guests_file()

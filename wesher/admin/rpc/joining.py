@@ -27,7 +27,7 @@ def join(unit: str, request: Join) -> Done | Refusal:
     if is_in_container():
         raise NotPossibleInContainer(
             "a container cannot change its own settings; recreate wesher's containers with a token "
-            "(docs/guides/containers.md#add-a-node)"
+            "(docs/guides/containers.md#add-a-node in wesher's source)"
         )
 
     invitation = decode_token(request.token)

@@ -5,7 +5,7 @@ Each process takes one request, so that those which only read can drop root befo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from wesher.admin.control.statements import send_statements
@@ -27,7 +27,8 @@ from wesher.admin.settings.planning import (
     CutsConnections,
     get_daemon,
 )
-from wesher.common.host.reader import keep_root
+from wesher.common.host.reader import enable, keep_root
+from wesher.common.host.root_calls import FOR_CHECKUP, FOR_DEVICES, FOR_DIAGNOSIS, RootCall
 from wesher.common.output.messages import NeedsForce, NotPossibleInContainer, UserError
 from wesher.common.rpc import protocol
 from wesher.common.rpc.diagnosis import ExamineDevice, ExamineFirewall, ExamineRoute, ExamineService, ExamineTunnel
@@ -47,6 +48,7 @@ def answer(unit: str, request: object) -> object:
     handler = _HANDLERS[type(request)]
     if handler.needs_root:
         keep_root()
+    enable(*handler.root_calls)
 
     try:
         return handler.handle(unit, request)
@@ -88,17 +90,18 @@ def _serve_guests(unit: str, request: protocol.ServeGuests) -> Done:
 class _Handler(NamedTuple):
     handle: Callable[[str, Any], object]
     needs_root: bool = False  # whether it still needs root once the agent has answered
+    root_calls: Sequence[RootCall] = ()  # otherwise, what it may ask of root's process
 
 
 _HANDLERS: Final[Mapping[type, _Handler]] = {
     protocol.GetFacts: _Handler(gather_facts),
-    GetHealth: _Handler(_check_health),
+    GetHealth: _Handler(_check_health, root_calls=FOR_CHECKUP),
     protocol.AskMembers: _Handler(_ask_members),
-    ExamineTunnel: _Handler(diagnosis.examine_tunnel),
-    ExamineRoute: _Handler(diagnosis.examine_route),
-    ExamineDevice: _Handler(diagnosis.examine_device),
+    ExamineTunnel: _Handler(diagnosis.examine_tunnel, root_calls=FOR_DIAGNOSIS),
+    ExamineRoute: _Handler(diagnosis.examine_route, root_calls=FOR_DIAGNOSIS),
+    ExamineDevice: _Handler(diagnosis.examine_device, root_calls=FOR_DEVICES),
     ExamineFirewall: _Handler(diagnosis.examine_firewall),
-    ExamineService: _Handler(diagnosis.examine_service),
+    ExamineService: _Handler(diagnosis.examine_service, root_calls=FOR_DIAGNOSIS),
     Deliver: _Handler(_deliver),
     protocol.Invite: _Handler(joining.invite),
     protocol.Join: _Handler(joining.join, needs_root=True),

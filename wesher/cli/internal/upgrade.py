@@ -22,8 +22,9 @@ from wesher.admin.installer import upgrade as steps
 from wesher.admin.installer.install import install_on_trial
 from wesher.admin.installer.progress import Answer, Progress, Stage
 from wesher.cli.options import pass_daemon
-from wesher.common.host.reader import keep_root
+from wesher.common.host.reader import enable, keep_root
 from wesher.common.host.release import find_release, is_in_container
+from wesher.common.host.root_calls import FOR_PINGS
 from wesher.common.output.messages import UserError
 
 
@@ -110,6 +111,7 @@ def tunnels(daemon: Daemon) -> None:
     Each is listed again with its relay, or as independent if its tunnel needs no third node. Those that have left or
     been revoked are listed as gone.
     """
+    enable(*FOR_PINGS)
     status = daemon.get(NodeStatus)
     peers = list_expected_tunnels(status)
     for name, proof in prove_tunnels(peers.values(), daemon).items():

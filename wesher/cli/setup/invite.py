@@ -22,9 +22,10 @@ from wesher.common.admission.token import encode_token
 from wesher.common.config.options import (
     Contact,
 )
-from wesher.common.host.reader import delegate, keep_root
+from wesher.common.host.reader import delegate, enable, keep_root
 from wesher.common.host.release import find_release
 from wesher.common.host.repack import write_installer
+from wesher.common.host.root_calls import RootCall
 from wesher.common.output.messages import UserError
 from wesher.common.output.screen import format_prose
 from wesher.common.output.secret import make_output_private
@@ -82,7 +83,9 @@ def _invite(daemon: Daemon, at: str) -> Invited:
     # On contacting the daemon, root's command continues in an unprivileged child that has no terminal. So check for a
     # terminal now, and have root's process do the prompting.
     can_ask = os.isatty(0) and os.isatty(1)
-    prompt: Callable[[], Contact | None] = delegate(_prompt_for_address, daemon)
+    if can_ask:
+        enable(RootCall.PROMPT_FOR_ADDRESS)
+    prompt: Callable[[], Contact | None] = delegate(RootCall.PROMPT_FOR_ADDRESS, _prompt_for_address, daemon)
 
     def ask_for_address(private_address: str) -> Contact | None:
         show(f"Other nodes reach this host at {private_address}, which is a private address.")

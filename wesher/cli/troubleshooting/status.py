@@ -24,6 +24,8 @@ from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_age, format_rank
 from wesher.cli.terminal import render, show_text
 from wesher.common.config.options import NO_RULES
 from wesher.common.findings import Severity
+from wesher.common.host.reader import enable
+from wesher.common.host.root_calls import FOR_CHECKUP, RootCall
 from wesher.common.output.messages import ProblemFound, warn
 from wesher.common.parsing.bounded_json import to_json
 from wesher.common.waiting import pause
@@ -78,6 +80,7 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     Any user can run this. It takes root or the agent's group to see keys, endpoints, traffic and the details of most
     problems, and to use --check. Exits with status 3 if the daemon is not running.
     """
+    enable(RootCall.LIST_GUESTS)
     if watch:
         if check or as_json:
             raise click.UsageError("--watch cannot be used with --check or --json; pass only one of them")
@@ -160,6 +163,7 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
     """Print the findings of `status --check`, and exit with status 4 if any of them is a problem."""
     from wesher.admin.diagnosis.checkup import check_health  # noqa: PLC0415 - would slow down every other status
 
+    enable(*FOR_CHECKUP)
     checkup = check_health(daemon)
     problems = [finding.text for finding in checkup.problems]
     warnings = [finding.text for finding in checkup.warnings]

@@ -19,6 +19,8 @@ from wesher.admin.diagnosis.targets import try_direct_path
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
 from wesher.common.findings import STEP_STATES, Finding, Severity
+from wesher.common.host.reader import enable
+from wesher.common.host.root_calls import FOR_DEVICES, FOR_DIAGNOSIS, RootCall
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
 from wesher.common.wording.faults import Diagnosis
@@ -39,6 +41,7 @@ def why(*, node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     Takes a few seconds, or up to a minute for a guest that this node serves. Needs root or the agent's group. The exit
     status is 4 if a step is broken.
     """
+    enable(*FOR_DEVICES, RootCall.LIST_GUESTS, RootCall.READ_INGRESS)
     examination = examine_path(daemon, node, other)
     cause = find_cause(examination.steps)
 
@@ -75,6 +78,7 @@ def ping(node: str | None, daemon: Daemon) -> None:
 
     Needs root or the agent's group. The exit status is 4 if a node does not answer.
     """
+    enable(*FOR_DIAGNOSIS)
     status = daemon.get(NodeStatus)
     if node:
         with progress("looking for a direct path"):

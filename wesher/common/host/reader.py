@@ -5,9 +5,9 @@ carries on in the child, which becomes a user of its own before it reads a byte 
 has neither a terminal nor any of root's file descriptors. Root's process stays behind to print its output, forward
 Ctrl-C, and exit with its status.
 
-For the few steps that take root, the reader can call the functions that were passed to `delegate` before the fork. A
-request is one packet, with the function's number and an optional record. Root replies with a socket on which the
-result follows as a pickle, so the reader trusts root, while root only ever looks at the number and the record.
+For the few steps that take root, the reader can make the calls in root_calls.py that its command has enabled. A
+request is one packet, with the call's number and an optional record. Root replies with a socket on which the result
+follows as a pickle, so the reader trusts root, while root only ever looks at the number and the record.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cache
 from importlib import import_module
 from stat import S_IROTH, S_IXOTH
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TextIO, TypeVar
 
+from wesher.common.host.root_calls import FOR_EVERY_COMMAND, PRINTING, WITH_RECORD, RootCall
 from wesher.common.host.signals import signal_when_pipe_closes
 from wesher.common.output.messages import UserError, error
 from wesher.common.output.screen import measure_width
@@ -36,7 +36,6 @@ from wesher.common.output.screen import measure_width
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-_FUNCTION_NUMBER_BYTES: Final = 4
 _MAX_RECORD_BYTES: Final = 1 << 15
 
 _MAX_THREADS: Final = 32  # `status --check` has at most twelve pings in flight
@@ -50,9 +49,11 @@ make a terminal type an answer into root's shell, or change its clipboard."""
 _T = TypeVar("_T")
 
 
-class _Delegated(NamedTuple):
-    function: Callable[[bytes], object]
-    is_slow: bool
+class _Handler(NamedTuple):
+    """What root runs for a call: `function(*arguments)`, with the reader's record last if the call takes one."""
+
+    function: Callable[..., Any]
+    arguments: tuple[object, ...] = ()
 
 
 class _ForkResult(NamedTuple):
@@ -61,18 +62,18 @@ class _ForkResult(NamedTuple):
 
 
 class _Channel:
-    """The reader's connection to root, which offers the first `count` delegated functions."""
+    """The reader's connection to root, which serves the `offered` calls."""
 
-    def __init__(self, connection: socket.socket, count: int) -> None:
-        self.count = count
+    def __init__(self, connection: socket.socket, offered: Mapping[RootCall, _Handler]) -> None:
+        self.offered = offered
         self._connection = connection
         self._lock = threading.Lock()
 
-    def call(self, number: int, record: bytes) -> Any:
-        """Have root call the delegated function `number` with `record`, and return its result or raise its exception.
-        Several threads can wait at once, because each result arrives on a socket of its own."""
+    def call(self, call: RootCall, record: bytes) -> Any:
+        """Have root make the call, and return its result or raise its exception. Several threads can wait at once,
+        because each result arrives on a socket of its own."""
         with self._lock:
-            self._connection.send(number.to_bytes(_FUNCTION_NUMBER_BYTES) + record)
+            self._connection.send(bytes([call]) + record)
             _, reply_fds, _, _ = socket.recv_fds(self._connection, 1, 1)
         if not reply_fds:  # root's process has been killed
             os._exit(1)
@@ -114,37 +115,41 @@ class _Process:
 
 _process: Final = _Process()
 
-_delegated: Final[list[_Delegated]] = []
+_handlers: Final[dict[RootCall, _Handler]] = {}
+
+_enabled: Final[set[RootCall]] = set(FOR_EVERY_COMMAND)
 
 
-@cache
-def delegate(function: Callable[..., _T], *arguments: Hashable) -> Callable[[], _T]:
+def enable(*calls: RootCall) -> None:
+    """Let this command's reader make these calls too. That has to happen before the first request to the agent."""
+    _enabled.update(calls)
+
+
+def delegate(call: RootCall, function: Callable[..., _T], *arguments: object) -> Callable[..., _T]:
     """Return a stand-in for `function(*arguments)`, which root runs on the reader's behalf. The result must be a socket
-    or fit in a pickle. This only works before the fork; afterwards, the reader makes the call itself."""
-    call_in_root = delegate_with_record(lambda _: function(*arguments))
+    or fit in a pickle. If the call is one of WITH_RECORD, the stand-in takes bytes, and passes them on. **The function
+    must treat those as an attacker's.**
 
-    def call() -> _T:
-        if _process.is_opening:  # this reader is still root
-            return function(*arguments)
-        return call_in_root(b"")
+    Unless the call was enabled and delegated with these arguments before the fork, the reader runs the function itself.
+    """
+    handler = _Handler(function, arguments)
+    _handlers[call] = handler
 
-    return call
-
-
-def delegate_with_record(function: Callable[[bytes], _T], *, is_slow: bool = False) -> Callable[[bytes], _T]:
-    """Like `delegate`, for a function whose argument the reader chooses. **Treat that as an attacker's.** A slow
-    function gets a thread."""
-    number = len(_delegated)
-    _delegated.append(_Delegated(function, is_slow))
-
-    def call(record: bytes) -> _T:
+    def stand_in(*record: bytes) -> _T:
         channel = _process.channel
-        if channel is None or number >= channel.count:  # this is not a reader, or it was forked before the delegation
-            return function(record)
-        result: _T = channel.call(number, record)
+        if channel is None or channel.offered.get(call) != handler:
+            return function(*arguments, *record)
+        if _process.is_opening and call not in PRINTING:  # this reader is still root, but has no terminal
+            return function(*arguments, *record)
+        result: _T = channel.call(call, b"".join(record))
         return result
 
-    return call
+    return stand_in
+
+
+def delegated(call: RootCall) -> Callable[[Callable[..., _T]], Callable[..., _T]]:
+    """Like `delegate`, as a decorator."""
+    return lambda function: delegate(call, function)
 
 
 @contextmanager
@@ -178,7 +183,7 @@ def drop_root_after_opening() -> Iterator[None]:
         return
 
     _process.needs_reader = False
-    fork = _fork(_process.late_imports)
+    fork = _fork(_process.late_imports, _enabled)
     if not fork.is_child:
         sys.exit(fork.child_exit_status)
 
@@ -190,21 +195,21 @@ def drop_root_after_opening() -> Iterator[None]:
         _process.is_opening = False
 
 
-def call_in_reader(function: Callable[[], bytes]) -> bytes:
+def call_in_reader(function: Callable[[], bytes], *calls: RootCall) -> bytes:
     """Return the result of `function`, which runs in a forked reader if this process is root. Raises UserError if that
     reader fails.
 
     In a reader, `function` sees a copy of this process's memory, may be unable to import anything, and must return at
-    most _MAX_RECORD_BYTES.
+    most _MAX_RECORD_BYTES. Apart from printing, it can only make these `calls`.
     """
     if not _is_root():
         return function()
 
     # The reader calls `send_to_root`, which makes root's process append to its own copy of `results`.
     results: list[bytes] = []
-    send_to_root = delegate_with_record(results.append)
+    send_to_root = delegate(RootCall.RETURN_RESULT, results.append)
     with _exit_if_reader():
-        fork = _fork(late_imports=())
+        fork = _fork(late_imports=(), calls=(*PRINTING, RootCall.RETURN_RESULT, *calls))
         if fork.is_child:
             _drop_root()
             send_to_root(function())
@@ -223,10 +228,11 @@ def _is_reader() -> bool:
     return _process.channel is not None
 
 
-def _fork(late_imports: Sequence[str]) -> _ForkResult:
+def _fork(late_imports: Sequence[str], calls: Iterable[RootCall]) -> _ForkResult:
     """Fork a reader. The child returns at once, with root's privileges still intact. The parent serves the child's
-    requests, and returns when the child has exited. Raises UserError if the fork fails."""
+    `calls`, and returns when the child has exited. Raises UserError if the fork fails."""
     _import_ahead(late_imports)
+    offered = {call: _handlers[call] for call in calls if call in _handlers}
     try:
         roots_end, readers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         interrupt_read_fd, interrupt_write_fd = os.pipe()
@@ -236,14 +242,14 @@ def _fork(late_imports: Sequence[str]) -> _ForkResult:
         raise UserError(f"cannot start a process without privileges: {failure.strerror}; try again") from None
 
     if pid == 0:
-        _process.channel = _Channel(readers_end, len(_delegated))
+        _process.channel = _Channel(readers_end, offered)
         with _exit_on_failure():
             roots_end.close()
             _detach(readers_end.fileno(), interrupt_read_fd)
         return _ForkResult(is_child=True)
 
     readers_end.close()
-    exit_status = _serve_until_exit(pid, roots_end, interrupt_read_fd, interrupt_write_fd)
+    exit_status = _serve_until_exit(pid, roots_end, offered, interrupt_read_fd, interrupt_write_fd)
     return _ForkResult(is_child=False, child_exit_status=exit_status)
 
 
@@ -373,15 +379,21 @@ class _TextOutput(io.TextIOWrapper):
 # --- Root's side
 
 
-def _serve_until_exit(pid: int, connection: socket.socket, interrupt_read_fd: int, interrupt_write_fd: int) -> int:
+def _serve_until_exit(
+    pid: int,
+    connection: socket.socket,
+    offered: Mapping[RootCall, _Handler],
+    interrupt_read_fd: int,
+    interrupt_write_fd: int,
+) -> int:
     """Serve the reader `pid`, pass Ctrl-C on to it through the pipe, and return its exit status. This closes the
     connection and both ends of the pipe. Raises SystemExit if the reader was killed by a signal."""
     with connection, open(interrupt_read_fd, "rb"), open(interrupt_write_fd, "wb", buffering=0) as interrupt_pipe:
         try:
-            _serve(connection)
+            _serve(connection, offered)
         except KeyboardInterrupt:  # the reader gets one chance to finish by itself
             interrupt_pipe.write(b"!")
-            _serve(connection)
+            _serve(connection, offered)
         _, wait_status = os.waitpid(pid, 0)
         status = os.waitstatus_to_exitcode(wait_status)
 
@@ -390,34 +402,33 @@ def _serve_until_exit(pid: int, connection: socket.socket, interrupt_read_fd: in
     return status
 
 
-def _serve(connection: socket.socket) -> None:
-    """Answer the reader's requests until it exits, or asks for a function that doesn't exist. A request is the number
-    of a delegated function, followed by the bytes to pass to that function (the `record`)."""
-    offered = list(_delegated)
-    with suppress(OSError, IndexError):  # the reader is gone, or has sent a number that is not in `offered`
-        while request := connection.recv(_FUNCTION_NUMBER_BYTES + _MAX_RECORD_BYTES):
-            function_number = int.from_bytes(request[:_FUNCTION_NUMBER_BYTES])
-            record = request[_FUNCTION_NUMBER_BYTES:]
-            function, is_slow = offered[function_number]
+def _serve(connection: socket.socket, offered: Mapping[RootCall, _Handler]) -> None:
+    """Answer the reader's requests until it exits, or makes a call that isn't `offered`."""
+    with suppress(OSError, ValueError, KeyError):  # the reader is gone, or has sent such a number
+        while request := connection.recv(1 + _MAX_RECORD_BYTES):
+            call = RootCall(request[0])
+            function, arguments = offered[call]
+            if call in WITH_RECORD:
+                arguments += (request[1:],)
 
             # Send the reader a new socket for the result. A file descriptor needs some data to carry it, hence the dot.
             reply, readers_end = socket.socketpair()
             with readers_end:
                 socket.send_fds(connection, [b"."], [readers_end.fileno()])
 
-            if is_slow and threading.active_count() < _MAX_THREADS:
-                threading.Thread(target=_answer, args=(function, record, reply), daemon=True).start()
+            if call is RootCall.PING and threading.active_count() < _MAX_THREADS:  # it takes seconds
+                threading.Thread(target=_answer, args=(function, arguments, reply), daemon=True).start()
             else:
-                _answer(function, record, reply)
+                _answer(function, arguments, reply)
     connection.shutdown(socket.SHUT_RDWR)
 
 
-def _answer(function: Callable[[bytes], object], record: bytes, reply: socket.socket) -> None:
-    """Call `function` with `record`, and send its result or exception through `reply`. A result that is a socket is
+def _answer(function: Callable[..., object], arguments: Sequence[object], reply: socket.socket) -> None:
+    """Call `function`, and send its result or exception through `reply`. A result that is a socket is
     passed as a file descriptor."""
     with reply, suppress(OSError):  # the reader has been interrupted
         try:
-            result = function(record)
+            result = function(*arguments)
         except Exception as failure:
             result = failure
 
@@ -439,5 +450,5 @@ def _print(stream: TextIO, data: bytes) -> None:
         raise
 
 
-_print_output: Final = delegate_with_record(lambda data: _print(sys.stdout, data))
-_print_error: Final = delegate_with_record(lambda data: _print(sys.stderr, data))
+_print_output: Final = delegate(RootCall.PRINT_OUTPUT, lambda data: _print(sys.stdout, data))
+_print_error: Final = delegate(RootCall.PRINT_ERROR, lambda data: _print(sys.stderr, data))

@@ -18,8 +18,9 @@ from typing import Final
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.firewalls.foreign_rules import Packet, is_dropped
 from wesher.common.host.programs import find_program, run_program
-from wesher.common.host.reader import delegate, delegate_with_record
+from wesher.common.host.reader import delegated
 from wesher.common.host.release import is_in_container
+from wesher.common.host.root_calls import RootCall
 from wesher.common.wording.advice import get_setup
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.exits import read_uplinks
@@ -78,7 +79,7 @@ def _is_dropped(protocol: str, port: int, *, is_ipv6: bool) -> bool:
     return _answer_port_query(_PORT_QUERY.pack(is_ipv6, protocol == "tcp", port))
 
 
-@delegate_with_record
+@delegated(RootCall.LOOK_UP_PORT)
 def _answer_port_query(record: bytes) -> bool:
     """Return whether the port in `record`, a _PORT_QUERY, is certainly closed to every sender outside the tunnels."""
     is_ipv6, is_tcp, port = _PORT_QUERY.unpack(record)
@@ -187,7 +188,7 @@ def _format_iptables_commands(gossip: int | None, wireguard: int, *, is_ipv6: bo
     return " && ".join(f"{program} -I INPUT -p {match} -j ACCEPT" for match in matches)
 
 
-@delegate
+@delegated(RootCall.LIST_INPUT_CHAINS)
 def _find_input_chains() -> list[tuple[str, str]] | None:
     """Return the nftables chains that filter this host's input, such as ("inet", "filter input"), except wesher's own.
     Return None if nft is missing, or this user may not read them."""
@@ -209,7 +210,7 @@ def _find_input_chains() -> list[tuple[str, str]] | None:
     return input_chains
 
 
-@delegate
+@delegated(RootCall.IS_UFW_ENABLED)
 def _is_ufw_enabled() -> bool:
     try:
         with open(_UFW, encoding="utf-8", errors="replace") as file:
