@@ -1,4 +1,7 @@
-"""Terminal handling for the commands: coloured output that fits the width, and progress lines."""
+"""Terminal handling for the commands: coloured output that fits the width, and progress lines.
+
+The commands in prose are adapted to this host and this mesh as it is printed, so that they can be pasted.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ import click
 from wesher.common.host.reader import delegated
 from wesher.common.host.root_calls import RootCall
 from wesher.common.output.screen import ERASE_LINE, format_prose, has_colours, making_room, measure_width, paint
+from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.text import Colour, Line, format_table
 
 _T = TypeVar("_T")
@@ -43,13 +47,13 @@ def show_table(rows: Sequence[Sequence[str]]) -> None:
 def show(prose: str) -> None:
     """Print a command's result. Data, such as JSON or a token, goes through click.echo instead."""
     with making_room():
-        click.echo(format_prose(prose, sys.stdout))
+        click.echo(format_prose(adapt_commands(prose), sys.stdout))
 
 
 def say(prose: str) -> None:
     """Print a remark that isn't the command's result, on standard error."""
     with making_room():
-        click.echo(format_prose(prose, sys.stderr), err=True)
+        click.echo(format_prose(adapt_commands(prose), sys.stderr), err=True)
 
 
 @delegated(RootCall.MEASURE_TERMINAL)

@@ -73,7 +73,9 @@ def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Finding | 
     gateway = next(gateways, None)
     if gateway is None:
         return None
-    return unknown(f"only {gateway} sees whether it is connected; run this there: sudo wesher why {guest.name}")
+    return unknown(
+        f"only {gateway} sees whether it is connected; run this there: sudo wesher why {shlex.quote(guest.name)}"
+    )
 
 
 def _examine_rules(policy: Policy, node: Name, guest: GuestAddress, port: int) -> Finding:

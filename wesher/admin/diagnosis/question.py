@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from ipaddress import IPv4Address, ip_address
 from typing import Final, NamedTuple
@@ -24,7 +25,6 @@ from wesher.common.host.reader import delegate
 from wesher.common.host.root_calls import RootCall
 from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import progress
-from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 
@@ -62,7 +62,8 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
             guest = guest or _find_guest(status, guests, other)
             if guest is not None:
                 raise CommandError(
-                    f"{guest.name} is a guest; on the node that it should reach, run: sudo wesher why {guest.name}"
+                    f"{guest.name} is a guest; on the node that it should reach, run: "
+                    f"sudo wesher why {shlex.quote(guest.name)}"
                 )
             if any(word.count(":") == 1 and not _is_peer(Name(word), status) for word in (node, other)):
                 raise CommandError(
@@ -86,7 +87,7 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
         notes += _describe_held_name(daemon, status, far)
     if cause is not None and cause.fault in _UNKNOWN_DEVICE and status.node.approved:
         notes.append("If it is a guest, this node neither serves nor admits it; run: wesher-owner why NAME NODE:PORT")
-    return Examination(near, far, steps, [adapt_commands(note) for note in notes])
+    return Examination(near, far, steps, notes)
 
 
 def _read_ingress(daemon: Daemon) -> Ingress:

@@ -183,7 +183,9 @@ def examine_subnet_host(
     for member in members:
         for advertised in member.subnets:
             if target.ip in advertised:
-                return {"subnet": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=advertised))}
+                # Only a name that an owner has signed can keep other nodes from offering themselves as the gateway.
+                fault = Fault.GATEWAY_NOT_ACCEPTED if member.approved else Fault.NETWORK_NOT_ACCEPTED
+                return {"subnet": broken(fault(name=member.name, address=advertised))}
     return {}
 
 

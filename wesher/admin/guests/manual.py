@@ -27,7 +27,6 @@ from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.endpoint import is_private
-from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.text import Name, escape_name
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
@@ -259,7 +258,7 @@ def _list_next_steps(guest: Guest, link: GuestsLink, port: int) -> Iterator[str]
 
     if not has_systemd():
         yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
-    yield adapt_commands(f"To remove this guest: sudo wesher guest remove {guest.name}")
+    yield f"To remove this guest: sudo wesher guest remove {guest.name}"
 
 
 def _describe_rights(guest: Guest, mesh_networks: Sequence[Network]) -> Iterator[str]:
@@ -284,7 +283,7 @@ def _describe_local_rights(guest: Guest, policy: Policy) -> str:
     rules = ",".join(map(str, policy.list_grants(FromGuest(guest.name))))
     if rules:
         return f"On this node, {guest.name} may reach what these access rules allow: {rules}"
-    return adapt_commands(
+    return (
         f"None of this node's access rules names {guest.name}, so it reaches no port on this node or in its "
         f"subnets. To open one, add a rule to your mesh file or, if you have none, run: "
         f"sudo wesher set allow+={Name(guest.name).argument}:PORT"

@@ -57,7 +57,7 @@ def await_first_tunnel(service: InstalledService, wait_s: float, note: Callable[
             note(line)
     except (DaemonNotRunning, ControlSocketError):
         raise CommandError(
-            f"the service is not responding but will keep trying; see: journalctl -u {service.name}"
+            f"the service is not responding but will keep trying; see: sudo journalctl -u {service.name}"
         ) from None
     raise JoinError(
         "no node has responded through its tunnel yet",

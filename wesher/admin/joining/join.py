@@ -96,7 +96,7 @@ def open_service(unit: str) -> InstalledService:
     for a secret."""
     settle_trial(unit, warn)
     service = find_service(unit)
-    update_setup(interface=service.interface)
+    update_setup(interface=service.interface, service="" if isinstance(service, ManualService) else unit)
     read_env_file(service.settings_file)
     return service
 

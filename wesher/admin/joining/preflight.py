@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import errno
 import os
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -210,7 +211,7 @@ def check_previous_mesh(service: InstalledService, saved: SavedState, view: Mesh
     has_rotated_key = view.epoch > 0
     if has_rotated_key and any(hash_claim(node.name, node.meta) in view.claims for node in saved.nodes):
         return
-    _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
+    _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=shlex.quote(service.state_file.path)))
 
 
 def check_configured_key(service: InstalledService, key: bytes) -> None:

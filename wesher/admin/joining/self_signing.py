@@ -178,7 +178,7 @@ class SelfSigning:
         like `sign`, and if the daemon doesn't start in time."""
         if not retry(START_TIMEOUT_S, lambda: self.sign(self.service.read_status())):
             raise CommandError(
-                "the service has not started, so the token has not signed this node; see `journalctl -u "
+                "the service has not started, so the token has not signed this node; see `sudo journalctl -u "
                 f"{self.service.name}`, and try again"
             )
 

@@ -8,6 +8,7 @@ makes the line the administrator's. Our lines go first, because the last assignm
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Collection, Mapping
 from ipaddress import ip_network
 from typing import Final
@@ -165,7 +166,7 @@ def check_owner(place: str, text: str, invited: str) -> None:
 def _suggest_setting(path: str, name: str, value: str) -> str:
     """Return how to set an option in the file `path`. That may be a container's, which `wesher set` doesn't know."""
     if path.startswith(SETTINGS_FILE):
-        return f"run `sudo wesher set {name}={value}`"
+        return f"run `sudo wesher set {name}={shlex.quote(value)}`"
     return f"add {OPTIONS_BY_NAME[name].env_var}={value} to {path}"
 
 

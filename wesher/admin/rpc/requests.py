@@ -6,6 +6,7 @@ Each process takes one request, so that those which only read can drop root befo
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from wesher.admin.control.statements import send_statements
@@ -35,6 +36,7 @@ from wesher.common.rpc.diagnosis import ExamineDevice, ExamineFirewall, ExamineR
 from wesher.common.rpc.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
 from wesher.common.rpc.rules_reports import RulesReports
 from wesher.common.service.systemd import NoUnit
+from wesher.common.wording.advice import adapt_commands
 
 
 def decode_request(data: bytes) -> object:
@@ -44,6 +46,17 @@ def decode_request(data: bytes) -> object:
 
 def answer(unit: str, request: object) -> object:
     """Carry out a request about the service `unit`, and return the answer, which is a Refusal if that has failed."""
+    reply = _handle(unit, request)
+
+    # The commands in these texts are for the user to paste on this host.
+    if isinstance(reply, Refusal):
+        return replace(reply, text=adapt_commands(reply.text))
+    if isinstance(reply, Done | protocol.Plan):
+        return replace(reply, warnings=tuple(map(adapt_commands, reply.warnings)))
+    return reply
+
+
+def _handle(unit: str, request: object) -> object:
     update_setup_for_unit(unit)
     handler = _HANDLERS[type(request)]
     if handler.needs_root:

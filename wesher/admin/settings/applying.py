@@ -28,7 +28,6 @@ from wesher.common.config.start_options import StartOptions
 from wesher.common.host.signals import ignore_signals
 from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.output.messages import CommandError, UserError
-from wesher.common.wording.advice import update_setup
 from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 
 
@@ -58,8 +57,6 @@ def apply_plan(
 
     warnings = []
     if not {"WESHER_ACCEPT_ROUTES", "WESHER_INSIDE", "WESHER_ROUTES"}.isdisjoint(plan.changed):
-        if plan.service is not None:
-            update_setup(service=unit)  # so that the fix is a `wesher set` for this service
         warnings = _describe_local_overlaps(plan.options)
 
     if not plan.is_running:
@@ -123,7 +120,6 @@ def _restart_on_trial(
     old = plan.settings
     new = plan.options
     daemon = get_daemon(old)
-    update_setup(interface=daemon.interface, service=unit)  # so that advice in error messages names this service
 
     # The open connections must survive the change, except for gossip and those of guests that are being removed.
     gossip_port = old.get_text("cluster-port")

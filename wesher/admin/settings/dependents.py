@@ -44,7 +44,7 @@ def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) ->
 def _describe_conflict(setting: str, port: int, names: Collection[Name]) -> str:
     return (
         f"{setting} must be the same on every node, and this one reaches {abbreviate_list(sorted(names))} with {port}; "
-        "to change it everywhere, log in to each node from outside the mesh, and use `wesher set --force`"
+        "to change it everywhere, log in to each node from outside the mesh, and use `sudo wesher set --force`"
     )
 
 

@@ -56,6 +56,7 @@ from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, 
 from wesher.common.service.systemd import Service, can_run_services, is_installed, list_environment_files, read_service
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError
+from wesher.common.wording.advice import update_setup
 from wesher.gateway.guests import Guest, read_guests, read_port
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.wireguard.blocking import has_record
@@ -137,6 +138,8 @@ def plan_changes(
     old_text = read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE) if fallback is None else fallback
     service = find_service(unit)
     settings = read_settings(service, file, fallback)
+    if service is not None:  # so that the commands in warnings and errors are for this service
+        update_setup(interface=settings.get_text("interface"), service=unit)
 
     # The settings file has a comment that marks which of its variables came from a mesh file.
     old_marked = list_marked(old_text)

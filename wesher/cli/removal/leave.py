@@ -8,7 +8,6 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.removal.leave import leave_mesh
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import show
-from wesher.common.wording.advice import adapt_commands
 
 
 @click.command()
@@ -21,4 +20,4 @@ def leave(daemon: Daemon) -> None:
     names, unblocks their addresses, and stops forwarding for them. It does so even if the daemon is not running.
     """
     for line in leave_mesh(daemon):
-        show(adapt_commands(line))
+        show(line)

@@ -29,7 +29,6 @@ from wesher.common.host.root_calls import RootCall
 from wesher.common.output.messages import UserError
 from wesher.common.output.screen import format_prose
 from wesher.common.output.secret import make_output_private
-from wesher.common.wording.advice import adapt_commands
 
 
 @click.command()
@@ -124,7 +123,7 @@ def _print_token(invited: Invited) -> None:
     The advice doesn't say where the token is, because ssh may reorder the two streams.
     """
     click.echo(encode_token(invited.invitation))
-    say(adapt_commands("\nOn the new host, install wesher, run `sudo wesher join`, and paste the token."))
+    say("\nOn the new host, install wesher, run `sudo wesher join`, and paste the token.")
 
     risk = "can join the mesh and impersonate any node"
     if invited.invitation.owners:

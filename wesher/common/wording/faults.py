@@ -235,6 +235,8 @@ class Fault(Enum):
         "run `sudo wesher why {name}` to see why")
     NETWORK_NOT_ACCEPTED = ("{name} advertises {address}, but this node does not accept the route",
         "if you trust {name}, [--accept-routes +{address}]")
+    GATEWAY_NOT_ACCEPTED = ("{name} advertises {address}, but this node does not accept the route",
+        "if you trust {name}, [--accept-routes +{address}={name}]")
     NETWORK_HOST_SILENT = ("{address} is not responding through {name}",
         "check that the host is up; if it is, run this on {name}: sudo wesher check")
 
