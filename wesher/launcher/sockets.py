@@ -136,7 +136,8 @@ def store_socket(manager: ServiceManager, opened: socket.socket, name: str) -> b
 
     systemd never answers, and ignores a whole message if SELinux withholds one of its file descriptors. So the socket
     is sent a second time, along with a *receipt*: one end of a socket pair. If that stays open, systemd has accepted
-    the socket, and its store had room. The unit needs FileDescriptorStoreMax=2.
+    the socket, and its store had room. The unit should have FileDescriptorStoreMax=3, because systemd checks for room
+    before it discards a duplicate, and would log a warning.
     """
     our_end, receipt = socket.socketpair()
     with our_end:
