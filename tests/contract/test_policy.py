@@ -1,18 +1,15 @@
 """Plans and assertions, compared with what the real kernel lets through.
 
-The launcher's code loads a gateway's rules, the helper's fills the sets, and each node and guest then sends TCP and UDP
-to each address and port. A TUN device stands in for the tunnels, and a later chain records which packets have survived.
+Each node and guest sends TCP and UDP to each address and port of a gateway. test_one_answer.py does the same for the
+output of wesher-owner's commands.
 """
 
 from __future__ import annotations
 
-import fcntl
 import json
 import socket
-import struct
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from itertools import product
 from random import Random
@@ -20,25 +17,14 @@ from typing import NamedTuple
 
 import pytest
 
-from privhelper.access import AccessSets
 from privhelper.addressing import Address, Network
-from privhelper.netlink import Netlink, connect
-from privhelper.options import AccessRule, Pinned
-from privhelper.protocol import Peer
-from privhelper.rules import list_access_patterns
+from tests.contract.kernel_table import KernelTable, Packet
 from tests.lab import Lab, Node
-from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNER
-from wesher.common.access.policy import list_gains
 from wesher.common.admission.encoding import encode_key
-from wesher.common.config.changes import check_settings
-from wesher.common.config.guests import leave_out_guests
-from wesher.common.config.options import is_open_to
-from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
-from wesher.launcher.wireguard.access_names import name_set, name_table
-from wesher.launcher.wireguard.access_table import open_access_table
+from wesher.common.policy.grants import Grant
 
 pytestmark = pytest.mark.root
 
@@ -70,12 +56,9 @@ HEAD_WITH_GUESTS = (
     )
 )
 
-FIRST_SOURCE_PORT = 40000
-TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # <linux/if_tun.h>
-WITNESS = """table inet witness {
-    set passed { type inet_service; flags dynamic; size 4096; }
-    chain after { type filter hook prerouting priority 0; meta l4proto { tcp, udp } add @passed { th sport } drop; }
-}"""
+
+def covers(grant: Grant, port: int) -> bool:
+    return any(first <= port <= last for first, last in grant.target.ports)
 
 
 class Probe(NamedTuple):
@@ -84,33 +67,21 @@ class Probe(NamedTuple):
     port: int
     protocol: int
 
-    def is_within(self, rule: AccessRule) -> bool:
-        return matches(rule.names, self.name) and is_open_to(rule, self.address, self.port)
-
-    def encode(self, source: Address, source_port: int) -> bytes:
-        syn, datagram = struct.pack("!8xHH4x", 0x5002, 999), struct.pack("!H6x", 12)
-        body = struct.pack("!HH", source_port, self.port) + (syn if self.protocol == socket.IPPROTO_TCP else datagram)
-        ends = source.packed + self.address.packed
-        if source.version == 6:
-            return struct.pack("!IHBB", 6 << 28, len(body), self.protocol, 64) + ends + body
-        head = struct.pack("!HH4xBB", 0x4500, 20 + len(body), 64, self.protocol)
-        return head + (-sum(struct.unpack("!9H", head + ends)) % 0xFFFF).to_bytes(2) + ends + body
+    def is_within(self, grant: Grant) -> bool:
+        destination = grant.target.destination
+        is_there = destination is None or self.address in destination
+        return matches(grant.names, self.name) and is_there and covers(grant, self.port)
 
 
 class Gateway:
     def __init__(self, node: Node, stack: ExitStack, overlay: Network, subnet: Network, head: str) -> None:
         self._head = head
-        self._node, self._stack, self._subnet = node, stack, subnet
-        self._owner: socket.socket | None = None
-        self._pinned = Pinned("gw", overlay, "wgoverlay", 51820, 1420, 99, 0, False, address=overlay[1])
-        self._sources = {name: overlay[number] for number, name in enumerate((*LISTED, *UNLISTED), 10)}
+        self._subnet = subnet
+        self._overlay = overlay
+        self._table = KernelTable(node, stack, overlay[1])
+        self._nodes = {name: overlay[number] for number, name in enumerate((*LISTED, *UNLISTED), 10)}
         targets, protocols = (overlay[1], subnet[5], subnet[127], subnet[128]), (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
-        self.probes = [Probe(*one) for one in product(self._sources, targets, PORTS, protocols)]
-        with inside(node.inside):
-            self._tunnel = stack.enter_context(open("/dev/net/tun", "r+b", buffering=0))  # noqa: SIM115
-        fcntl.ioctl(self._tunnel, TUNSETIFF, struct.pack("16sH22x", b"wgoverlay", TUN_WITHOUT_HEADER))
-        node.inside.ip("link set wgoverlay up", f"address add {overlay[1]} dev wgoverlay")
-        node.run("nft", WITNESS)
+        self.probes = [Probe(*one) for one in product(self._nodes, targets, PORTS, protocols)]
 
     def parse(self, allow: Sequence[str], assertion: str = "") -> MeshFile:
         return parse_mesh_file(f"{self._head}[gw]\nallow = {json.dumps(allow)}\n{assertion}".encode())
@@ -122,29 +93,12 @@ class Gateway:
 
     def list_passing(self, file: MeshFile) -> set[Probe]:
         """Replace the rules as a restart does, and send every probe."""
-        shared = {"WESHER_OWNER": OWNER.option, "WESHER_OVERLAY_NET": str(self._pinned.overlay_net)}
-        options = check_settings(shared | file.select("gw"))
-        pinned = replace(self._pinned, allow=options.allow, accept_routes=options.accept_routes)
-        with inside(self._node.inside):
-            self._owner = open_access_table(pinned, 7946, self._owner or connect(NETLINK_NETFILTER), options.guests)
-        assert self._owner is not None
-        pinned = replace(pinned, allow=leave_out_guests(pinned.allow, options.guests))
-        names = {one.pattern: name_set(pinned, one.pattern) for one in pinned.allow}
-        sets = AccessSets(Netlink(self._stack.enter_context(self._owner)), name_table("wgoverlay"), names)
-        for name, address in self._sources.items():
-            patterns = list_access_patterns(pinned, Peer(bytes(32), address, address, name))
-            sets.withdraw(address, except_for=patterns)
-            sets.grant(address, patterns)
-        self._node.run(
-            "sh", "-ec", "nft flush set inet witness passed; echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum"
-        )
-        sources = self._sources | dict(file.inventory.guest_addresses)
-        for port, probe in enumerate(self.probes, FIRST_SOURCE_PORT):
-            self._tunnel.write(probe.encode(sources[probe.name], port))
-        listed = json.loads(self._node.run("nft", "--json", "list set inet witness passed").stdout)["nftables"][1][
-            "set"
-        ]
-        return {self.probes[port - FIRST_SOURCE_PORT] for port in listed.get("elem", ())}
+        shared = {"WESHER_OWNER": OWNER.option, "WESHER_OVERLAY_NET": str(self._overlay)}
+        self._table.load(shared | file.select("gw"), self._nodes)
+
+        sources = self._nodes | dict(file.inventory.guest_addresses)
+        probes = {Packet(sources[one.name], one.address, one.port, one.protocol): one for one in self.probes}
+        return {probes[packet] for packet in self._table.list_passing(list(probes))}
 
 
 @pytest.fixture(
@@ -173,7 +127,7 @@ def holds(gateway: Gateway, allow: Sequence[str], assertion: str) -> bool:
 
 def check_assertions(gateway: Gateway, allow: Sequence[str], text: str, passing: set[Probe]) -> tuple[bool, bool]:
     """Return whether `text` holds as must-allow and as must-deny, and check both against the `passing` probes."""
-    (assertion,) = gateway.parse([text]).select_rules("gw")
+    (assertion,) = gateway.parse([text]).select_policy("gw").grants
     results = [probe in passing for probe in gateway.probes if probe.is_within(assertion)]
     outcome = (holds(gateway, allow, f'must-allow = ["{text}"]'), holds(gateway, allow, f'must-deny = ["{text}"]'))
     assert outcome == (all(results), not any(results)), (allow, text)
@@ -184,25 +138,25 @@ def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway)
     rng = Random(1)
     allow: list[str] = []
     outcomes = set()
-    rules = gateway.parse(allow).select_rules("gw")
+    policy = gateway.parse(allow).select_policy("gw")
     passing: set[Probe] = set()
     for _ in range(60):
-        old_rules = rules
+        old_policy = policy
         passed_before = passing
         allow = rng.sample(allow, min(len(allow), 3))
         allow += [gateway.draw_rule(rng) for _ in range(rng.choice((1, 2, 12)))]
         file = gateway.parse(allow)
-        rules = file.select_rules("gw")
+        policy = file.select_policy("gw")
         passing = gateway.list_passing(file)
 
-        gains = list(list_gains(old_rules, rules))
+        gains = policy.list_gains(since=old_policy)
         opened = passing - passed_before
         planned = {probe for gain, probe in product(gains, gateway.probes) if probe.is_within(gain)}
         assert opened <= planned <= passing, allow
         for gain in gains:
             for name in gain.names:
-                new_ports = {probe.port for probe in opened if probe.is_within(gain._replace(pattern=name))}
-                assert new_ports == set(filter(gain.covers, PORTS)), (old_rules, gain)
+                new_ports = {probe.port for probe in opened if probe.is_within(gain.with_names([name]))}
+                assert new_ports == {port for port in PORTS if covers(gain, port)}, (old_policy, gain)
 
         for _ in range(4):
             text = gateway.draw_rule(rng)

@@ -22,17 +22,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import lru_cache
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from itertools import islice
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
-from privhelper.options import AccessRule
 from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_MTU_BYTES
-from wesher.common.config.options import GUESTS_FILE, MAX_ACCESS_RULES
-from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.options import GUESTS_FILE
 from wesher.common.parsing.formats import StoredFile
 
 _MAX_CANDIDATES: Final = 4096
@@ -231,16 +228,6 @@ def choose_address(
     free = (address for address in link.address.network.hosts() if address not in taken)
     candidates = list(islice(free, _MAX_CANDIDATES))
     return draw(candidates) if candidates else None
-
-
-def select_rules(guest: Guest, rules: Iterable[AccessRule]) -> list[AccessRule]:
-    """Return the access rules that name the guest. Root on this node has chosen its name, so nobody has to sign it."""
-    return [rule for rule in rules if _index_names(rule.pattern).find(guest.name)]
-
-
-@lru_cache(maxsize=MAX_ACCESS_RULES)  # a rule may name a thousand guests, and is asked about each of them
-def _index_names(pattern: str) -> PatternIndex[bool]:
-    return PatternIndex([(pattern.split("+"), True)])
 
 
 def describe_reach(guest: Guest, now: float) -> str:

@@ -35,9 +35,12 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.config.patterns import NameIndex
 from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.policy.grants import Grant
+from wesher.common.policy.policy import Policy
 from wesher.common.policy.ports import ALL_TRAFFIC, Ports
-from wesher.gateway.guests import Guest, select_rules
+from wesher.gateway.guests import Guest
 
 TABLE: Final = "wesher"
 
@@ -508,43 +511,52 @@ def _list_access_rules(
     icmp = "icmp" if family == "ip" else "icmpv6"
     yield f"fib {server_address} type local {icmp} type {ping} return"
 
-    guests_by_pattern = _select_named_guests(guests, access_rules)
-    for rule in access_rules:
-        named_guests = guests_by_pattern[rule.pattern]
-        if not named_guests:
-            continue
-        if rule.destination is not None and get_family(rule.destination.version) != family:
+    for grant, named_guests in _list_admitted_guests(guests, access_rules):
+        ports, destination = grant.target
+        if not named_guests or (destination is not None and get_family(destination.version) != family):
             continue
 
         is_shared = len(named_guests) > _MAX_GUESTS_IN_RULE
-        addresses = f"@{_name_shared_set(rule.pattern)}" if is_shared else _format_addresses(named_guests)
+        addresses = f"@{_name_shared_set(grant)}" if is_shared else _format_addresses(named_guests)
         match = f"{family} {guest_address} {addresses}"
-        if rule.destination is not None:
-            match += f" {family} {server_address} {rule.destination}"
-        if rule.ports:
-            ports = [_format_port_range(first, last) for first, last in rule.ports]
-            match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ports)}"
+        if destination is not None:
+            match += f" {family} {server_address} {destination}"
+        if not grant.target.has_all_ports:
+            ranges = [_format_port_range(first, last) for first, last in ports]
+            match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ranges)}"
         yield f"{match} return"
     yield "drop"
 
 
-def _select_named_guests(guests: Sequence[Guest], access_rules: Iterable[AccessRule]) -> dict[str, list[Guest]]:
-    """Return the guests that each of the rules' patterns names."""
-    rules = {rule.pattern: rule for rule in access_rules}
-    return {pattern: [guest for guest in guests if select_rules(guest, [rule])] for pattern, rule in rules.items()}
+def _list_admitted_guests(
+    guests: Sequence[Guest], access_rules: Sequence[AccessRule]
+) -> Iterator[tuple[Grant, list[Guest]]]:
+    """Yield each grant of the rules, with the guests that it admits. Root on this node has chosen their names, so
+    nobody has to sign those."""
+    policy = Policy(tuple(access_rules))
+    guests_by_name: dict[str, list[Guest]] = {}
+    for guest in guests:
+        guests_by_name.setdefault(guest.name, []).append(guest)
+
+    for grant, names in zip(policy.grants, policy.list_admitted_guests(NameIndex(guests_by_name)), strict=True):
+        yield grant, [guest for name in names for guest in guests_by_name[name]]
 
 
 def _list_shared_sets(family: str, forwarding: Forwarding) -> Iterator[str]:
-    """Yield the definition of a set for each pattern that names many guests, so that its rules needn't list them."""
-    access_rules = [rule for rules in _name_access_chains(forwarding).values() for rule in rules]
+    """Yield the definition of a set for each list of names with many guests, so that its rules needn't list them."""
+    shared_sets = {}
+    for access_rules in _name_access_chains(forwarding).values():
+        for grant, guests in _list_admitted_guests(forwarding.guests, access_rules):
+            if len(guests) > _MAX_GUESTS_IN_RULE:
+                shared_sets[_name_shared_set(grant)] = guests
+
     address_type = "ipv4_addr" if family == "ip" else "ipv6_addr"
-    for pattern, guests in _select_named_guests(forwarding.guests, access_rules).items():
-        if len(guests) > _MAX_GUESTS_IN_RULE:
-            yield f"set {_name_shared_set(pattern)} {{ type {address_type}; elements = {_format_addresses(guests)}; }}"
+    for name, guests in shared_sets.items():
+        yield f"set {name} {{ type {address_type}; elements = {_format_addresses(guests)}; }}"
 
 
-def _name_shared_set(pattern: str) -> str:
-    return f"guests_{sha256(pattern.encode()).hexdigest()}"
+def _name_shared_set(grant: Grant) -> str:
+    return f"guests_{sha256('+'.join(grant.names).encode()).hexdigest()}"
 
 
 def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:

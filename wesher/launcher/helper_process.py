@@ -22,7 +22,7 @@ from privhelper.resolvers import RESOLV_CONF
 from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
-from wesher.common.config.guests import GuestAddress, leave_out_guests
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
 from wesher.common.host.files import identify_file
 from wesher.common.host.programs import BASE_ENVIRONMENT
@@ -31,6 +31,7 @@ from wesher.common.host.users import Credentials, set_resource_limits
 from wesher.common.host.wireguard import Backend
 from wesher.common.output import messages
 from wesher.common.output.journal import JOURNAL
+from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import publish_settings
 from wesher.launcher import spawn
 from wesher.launcher.firewall.guard import Guard
@@ -129,7 +130,7 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     inheritance = take_inheritance(routing, kernel_wireguard, config.pinned, config.link)  # from the last helper
 
     # Remove the guests' names from the access rules, so that a node gains nothing by taking a guest's name.
-    pinned_without_guests = replace(config.pinned, allow=leave_out_guests(config.pinned.allow, config.guests))
+    pinned_without_guests = replace(config.pinned, allow=Policy(config.pinned.allow, tuple(config.guests)).node_rules)
     netfilter = _update_access_rules(config, pinned_without_guests, inheritance)
 
     # The helper configures WireGuard through wireguard-go's socket, or else through the kernel's netlink.
@@ -271,7 +272,7 @@ def _build_configuration(
         has_hosts_file="hosts" in named_fds,
         guests=config.guests,
     )
-    patterns = [rule.pattern for rule in pinned_without_guests.allow]
+    patterns = Policy(pinned_without_guests.allow).node_patterns
     has_children = bool(config.child_pids)  # they write to the same log
     log = Log(config.log_level, is_json=config.log_format == "json", is_journal=is_journal, is_shared=has_children)
 

@@ -8,9 +8,11 @@ from subprocess import CompletedProcess
 
 import pytest
 
+from wesher.common.policy.grants import FromGuest
+from wesher.common.policy.policy import Policy
 from wesher.common.service import instance, systemd
 from wesher.gateway import settings
-from wesher.gateway.guests import Guest, select_rules
+from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Overlay
 
 
@@ -70,7 +72,7 @@ def test_until_the_helper_runs_guests_get_no_more_than_the_rules_in_the_file(
     (overlay,) = settings.read_overlays([])
     phone = Guest("phone", "", ip_address("172.31.87.2"), ())
     assert overlay.access_rules
-    assert [rule.ports for rule in select_rules(phone, overlay.access_rules)] == ports
+    assert [grant.to_rule().ports for grant in Policy(overlay.access_rules).list_grants(FromGuest(phone.name))] == ports
 
 
 def test_an_unusable_file_admits_no_guest_and_spares_the_other_mesh(
@@ -84,7 +86,7 @@ def test_an_unusable_file_admits_no_guest_and_spares_the_other_mesh(
     (tmp_path / "wesher-lab").write_text("WESHER_ROUTES=192.168.7.0/24\n")
     first, lab = settings.read_overlays([])
     assert first.access_rules
-    assert not select_rules(Guest("phone", "", ip_address("172.31.87.2"), ()), first.access_rules)
+    assert not Policy(first.access_rules).admits(FromGuest("phone"))
     assert lab.subnets == [ip_network("192.168.7.0/24")]
 
 

@@ -606,7 +606,7 @@ def test_the_example_in_a_new_file_works_once_it_is_uncommented(desk: Desk) -> N
     assert not parse_mesh_file(desk.file.read_bytes()).has_rules
     file = parse_mesh_file(re.sub(r"(?m)^# (?=\[|\w+ = )", "", desk.file.read_text()).encode())
     assert file.inventory.groups
-    assert len(file.select_rules("db1")) == 2
+    assert len(file.select_policy("db1").grants) == 2
 
 
 def test_a_damaged_list_of_revoked_guests_keeps_new_ones_out_but_lets_others_go(team: Team) -> None:

@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
-from privhelper.rules import matches_name
 
 MAX_GUESTS: Final = 1000
 """With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB in one variable."""
@@ -58,21 +57,6 @@ def _parse_guest(text: str) -> GuestAddress:
     except ValueError:
         pass
     raise ValueError(f"'{text}' is not a valid guest; use NAME=ADDRESS in lower case, as in anna-mac=172.27.80.214")
-
-
-def list_admitted(rules: Sequence[AccessRule], guests: Iterable[GuestAddress]) -> list[GuestAddress]:
-    """Return the guests to which a node with these rules opens any port. Without rules, that is all of them."""
-    if not rules:
-        return list(guests)
-
-    names: set[str] = set()
-    for rule in rules:
-        names.update(rule.names)
-    patterns = [name for name in names if name.endswith("*")]
-
-    if not patterns:  # `matches_name` would match every name
-        return [guest for guest in guests if guest.name in names]
-    return [guest for guest in guests if guest.name in names or matches_name(patterns, guest.name)]
 
 
 def leave_out_guests(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]) -> tuple[AccessRule, ...]:

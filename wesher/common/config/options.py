@@ -672,13 +672,6 @@ def _parse_target(pattern: str, text: str) -> AccessRule:
     return AccessRule(pattern, port_ranges, subnet)
 
 
-def is_open_to(rule: AccessRule, address: Address | None, port: int | None = None) -> bool:
-    """Return whether the rule is for packets to `address`, where None is the node itself, and to `port` if any."""
-    if rule.destination is not None and (address is None or address not in rule.destination):
-        return False
-    return port is None or rule.covers(port)
-
-
 def _parse_port_range(text: str) -> tuple[int, int]:
     """Return the first and last port of `22` or `8000-8099`. Raises ValueError for anything else."""
     first_text, dash, last_text = text.partition("-")

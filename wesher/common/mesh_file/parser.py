@@ -21,7 +21,6 @@ from itertools import product
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.common.access.rules import Rules
 from wesher.common.config.changes import (
     SETTABLE,
     add_items,
@@ -32,12 +31,10 @@ from wesher.common.config.changes import (
     is_list,
     respell_setting,
 )
-from wesher.common.config.guests import GuestAddress
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
     Option,
     check_subnets,
-    parse_subnet,
 )
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.config.settings import Settings
@@ -234,12 +231,6 @@ class MeshFile:
     def select_policy(self, node_name: str) -> Policy:
         return Policy.of(self.select(node_name))
 
-    def select_guests(self, node_name: str) -> list[GuestAddress]:
-        return list(self.select(node_name).guests)
-
-    def select_rules(self, node_name: str) -> Rules:
-        return self.select_written(node_name).allow
-
     def select_subnets(self, node_name: str) -> list[Network]:
         """Return the subnets that the node advertises or accepts, apart from the networks of guests."""
         settings = self.select_written(node_name)
@@ -334,11 +325,6 @@ def _explain_foreign_source(name: str) -> str:
     return ""
 
 
-def list_subnets(routes: str) -> list[Network]:
-    """Return the networks in the value of one of the ROUTE_SETTINGS. Raises ValueError."""
-    return [parse_subnet(item.partition("=")[0].strip()) for item in routes.split(",") if item]
-
-
 def decode_mesh_file(content: bytes) -> str:
     """Return the file's text, without a byte order mark. Raises ValueError if it is too large, or isn't UTF-8."""
     if len(content) > MAX_FILE_BYTES:
@@ -401,7 +387,7 @@ def _check_guest_net(file: MeshFile, net: Network) -> None:
     """Raise ValueError if the guest network overlaps a subnet that any section advertises or accepts."""
     for section in file.sections:
         for name in ROUTE_SETTINGS:
-            for subnet in list_subnets(section.values.get(name, "")):
+            for subnet in Settings().with_values(section.values).list_subnets(name):
                 if net.overlaps(subnet):
                     raise ValueError(
                         f'{net} overlaps {subnet} in ["{section.title}"]; guests need a network of their own'

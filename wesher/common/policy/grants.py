@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
@@ -92,8 +93,7 @@ class Grant(NamedTuple):
 
     @classmethod
     def of(cls, rule: AccessRule) -> Grant:
-        names = tuple(name for name in rule.names if name)
-        return cls(names, Target(rule.ports or ALL_TRAFFIC, rule.destination))
+        return cls(_split_names(rule.pattern), Target(rule.ports or ALL_TRAFFIC, rule.destination))
 
     @classmethod
     def parse(cls, text: str) -> Grant:
@@ -110,3 +110,8 @@ class Grant(NamedTuple):
     def __str__(self) -> str:
         """Return the grant as it is written in `allow`."""
         return describe_value((self.to_rule(),))
+
+
+@lru_cache(maxsize=256)  # a large group may be in many rules
+def _split_names(pattern: str) -> tuple[str, ...]:
+    return tuple(pattern.split("+")) if pattern else ()

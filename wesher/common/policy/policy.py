@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
+from itertools import chain
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AcceptedSubnet, AccessRule
@@ -155,25 +156,37 @@ class Policy:
         """The rules for the helper, which only deals with nodes. They lack the guests' names."""
         return leave_out_guests(self.rules, self.guests)
 
+    @property
+    def node_patterns(self) -> list[str]:
+        """The distinct lists of names in the `node_rules`. The kernel has a set of addresses for each."""
+        return list(dict.fromkeys(rule.pattern for rule in self.node_rules))
+
     @cached_property
     def node_grants(self) -> Sequence[Grant]:
         """The `grants` as they apply to nodes, in the same order. One that only names guests is left without names."""
-        return [grant.with_names(name for name in grant.names if name not in self.guest_names) for grant in self.grants]
+        node_names = {}
+        for names in {grant.names for grant in self.grants}:  # many rules may have the same long list
+            node_names[names] = tuple(name for name in names if name not in self.guest_names)
+        return [Grant(node_names[grant.names], grant.target) for grant in self.grants]
 
     @cached_property
-    def _positions_for_nodes(self) -> PatternIndex[int]:
-        return PatternIndex((grant.names, position) for position, grant in enumerate(self.node_grants))
+    def _index_for_nodes(self) -> PatternIndex[list[int]]:
+        return _index_positions(self.node_grants)
 
     @cached_property
-    def _positions_for_guests(self) -> PatternIndex[int]:
-        return PatternIndex((grant.names, position) for position, grant in enumerate(self.grants))
+    def _index_for_guests(self) -> PatternIndex[list[int]]:
+        return _index_positions(self.grants)
+
+    def _find_positions(self, source: Source) -> list[int]:
+        """Return where the grants that admit `source` are among the `grants`."""
+        if source == STRANGER and self.is_filtering:
+            return []
+        index = self._index_for_guests if isinstance(source, FromGuest) else self._index_for_nodes
+        return sorted(chain.from_iterable(index.find(source.name)))
 
     def list_grants(self, source: Source) -> list[Grant]:
         """Return the `grants` that admit `source`. A node gains nothing by taking a guest's name."""
-        if source == STRANGER and self.is_filtering:
-            return []
-        index = self._positions_for_guests if isinstance(source, FromGuest) else self._positions_for_nodes
-        return [self.grants[position] for position in index.find(source.name)]
+        return [self.grants[position] for position in self._find_positions(source)]
 
     def list_targets(self, source: Source) -> list[Target]:
         """Return what the rules open to `source`, without repetitions."""
@@ -181,25 +194,28 @@ class Policy:
 
     def admits(self, source: Source) -> bool:
         """Return whether anything is open to `source`."""
-        return bool(self.list_grants(source))
+        return bool(self._find_positions(source))
 
-    def select_admitted(self, guests: Iterable[GuestAddress]) -> list[GuestAddress]:
-        return [guest for guest in guests if self.admits(FromGuest(guest.name))]
+    def select_admitted(self, guests: Sequence[GuestAddress]) -> list[GuestAddress]:
+        """Return those of the `guests` to which anything is open."""
+        index = self._index_for_guests
+        return [guest for guest in guests if index.find(guest.name)]
 
     def group_by_grant(self, sources: Iterable[Source]) -> list[tuple[Grant, list[Source]]]:
         """Return each of the `grants`, with those of the `sources` that it admits."""
         admitted: list[list[Source]] = [[] for _ in self.grants]
         for source in sources:
-            if source == STRANGER and self.is_filtering:
-                continue
-            index = self._positions_for_guests if isinstance(source, FromGuest) else self._positions_for_nodes
-            for position in index.find(source.name):
+            for position in self._find_positions(source):
                 admitted[position].append(source)
         return list(zip(self.grants, admitted, strict=True))
 
     def list_admitted_nodes(self, nodes: NameIndex) -> list[Sequence[str]]:
         """Return, for each of the `grants`, the names of the `nodes` that it admits."""
         return [nodes.select(grant.names) for grant in self.node_grants]
+
+    def list_admitted_guests(self, guests: NameIndex) -> list[Sequence[str]]:
+        """Like `list_admitted_nodes`, for guests."""
+        return [guests.select(grant.names) for grant in self.grants]
 
     def find_closed_ports(self, source: Source, target: Target) -> Ports:
         """Return the ports of `target` that are closed to `source` at any address of its destination."""
@@ -342,6 +358,14 @@ def _share_policy(allow: str, guests: str, routes: str, accept_routes: str) -> P
     )
     subnets = tuple(route.network for route in settings.routes)
     return Policy(settings.allow, settings.guests, subnets, settings.accept_routes)
+
+
+def _index_positions(grants: Sequence[Grant]) -> PatternIndex[list[int]]:
+    """Return an index that finds, for a name, the positions of the grants with each list of names that matches it."""
+    positions: dict[tuple[str, ...], list[int]] = {}
+    for position, grant in enumerate(grants):
+        positions.setdefault(grant.names, []).append(position)
+    return PatternIndex(positions.items())
 
 
 def _find_uncovered(wanted: Target, granted: Sequence[Target]) -> Ports:

@@ -148,7 +148,8 @@ class Member:
     def is_ordinary(self, owners: Collection[bytes]) -> bool:
         """Return whether it is alive, approved by one of the `owners` if there are any, and reached directly."""
         is_approved = self.signer in owners or not owners
-        return self.state == "alive" and is_approved and self.path == "direct"
+        is_direct = self.path == "direct" and self.path_reason != "over_tcp"
+        return self.state == "alive" and is_approved and is_direct
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,21 +33,21 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from hashlib import sha256
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
 from privhelper.addressing import Address, Network
 from privhelper.netlink import Change, Netlink, connect
-from privhelper.options import AccessRule, Pinned
-from privhelper.rules import covers
-from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
+from privhelper.options import Pinned
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import DISCARD_PORT, join_ports
-from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.patterns import NameIndex
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
+from wesher.common.policy.grants import Target
+from wesher.common.policy.policy import Policy
 from wesher.common.policy.ports import Ports, merge_ports
 from wesher.launcher.firewall.guard import list_own_addresses
 from wesher.launcher.spawn import LaunchError
@@ -137,7 +137,7 @@ def open_access_table(
 
 def empty_sets(owner: socket.socket, pinned: Pinned) -> None:
     """Withdraw the rights that an earlier helper has granted, if none of its peers is left. Raises OSError."""
-    names = {name_set(pinned, rule.pattern) for rule in pinned.allow}
+    names = {name_set(pinned, pattern) for pattern in Policy(pinned.allow).node_patterns}
     commit(Netlink(owner), [nft.flush_set(name_table(pinned.interface), name) for name in names])
 
 
@@ -173,14 +173,11 @@ def _list_transactions(pinned: Pinned, cluster_port: int, guests: Sequence[Guest
     addresses, so that a restart loses none of their packets.
     """
     table = name_table(pinned.interface)
-    guest_sets, guest_addresses = _select_guests(pinned, guests)
-    guest_nets = select_guest_nets(pinned.accepted_subnets, guests)
-    # Guests have sets of their own, so their names are left out of the patterns for nodes.
-    pinned = replace(pinned, allow=leave_out_guests(pinned.allow, guests))
+    admissions = _compile(pinned, Policy(pinned.allow, tuple(guests), accepted=pinned.accept_routes))
     parts: list[Chain] = []
-    chains = _list_chains(pinned, cluster_port, guest_sets, guest_nets, parts)
+    chains = _list_chains(pinned, cluster_port, admissions, parts)
 
-    sets = _describe_sets(table, pinned, guest_addresses)
+    sets = _describe_sets(table, pinned, admissions)
     present_sets = nft.read_set_names(table) - untracked_flows.SET_NAMES
     for name in sorted(sets.keys() - present_sets):
         yield sets[name]
@@ -203,56 +200,68 @@ def _list_transactions(pinned: Pinned, cluster_port: int, guests: Sequence[Guest
     yield switch
 
 
-def _select_guests(
-    pinned: Pinned, guests: Sequence[GuestAddress]
-) -> tuple[dict[AccessRule, str], dict[str, list[Address]]]:
-    """Return the name of a set for each rule that names guests of other nodes, and the addresses in each set."""
-    patterns = dict.fromkeys(rule.pattern for rule in pinned.allow)
-    index = PatternIndex((pattern.split("+"), pattern) for pattern in patterns)
-    addresses_by_pattern: dict[str, list[Address]] = {}
-    for guest in guests:
-        if covers(pinned.accepted_subnets, guest.address):
-            for pattern in index.find(guest.name):
-                addresses_by_pattern.setdefault(pattern, []).append(guest.address)
+class _Admissions(NamedTuple):
+    """A policy in terms of sets of addresses. Each opening is the name of a set, and what its addresses may reach."""
 
-    names = {pattern: name_guest_set(addresses) for pattern, addresses in addresses_by_pattern.items()}
-    names_by_rule = {rule: names[rule.pattern] for rule in pinned.allow if rule.pattern in names}
-    return names_by_rule, {name: addresses_by_pattern[pattern] for pattern, name in names.items()}
+    node_openings: Sequence[tuple[str, Target]]
+    node_sets: Sequence[str]  # which the helper fills
+    guest_openings: Sequence[tuple[str, Target]]
+    guest_sets: Mapping[str, Sequence[Address]]
+    guest_nets: Sequence[Network]
 
 
-def _describe_sets(
-    table: str, pinned: Pinned, guest_addresses: Mapping[str, Sequence[Address]]
-) -> dict[str, list[Change]]:
+def _compile(pinned: Pinned, policy: Policy) -> _Admissions:
+    """Return the policy's grants to nodes, and to the guests of other nodes."""
+    addresses = {guest.name: guest.address for guest in policy.guests if policy.accepts(guest.address)}
+    admitted_guests = list(map(tuple, policy.list_admitted_guests(NameIndex(addresses))))
+    members = {names: [addresses[name] for name in names] for names in set(admitted_guests) if names}
+    set_names = {names: name_guest_set(guests) for names, guests in members.items()}
+
+    guest_openings = []
+    for grant, names in zip(policy.grants, admitted_guests, strict=True):
+        if names:
+            guest_openings.append((set_names[names], grant.target))
+
+    return _Admissions(
+        node_openings=[(name_set(pinned, "+".join(grant.names)), grant.target) for grant in policy.node_grants],
+        node_sets=[name_set(pinned, pattern) for pattern in policy.node_patterns],
+        guest_openings=guest_openings,
+        guest_sets={set_names[names]: guests for names, guests in members.items()},
+        guest_nets=policy.guest_nets,
+    )
+
+
+def _describe_sets(table: str, pinned: Pinned, admissions: _Admissions) -> dict[str, list[Change]]:
     """Return the transaction that adds each of the sets that the rules need, by its name."""
     overlay = pinned.overlay_net
     pair_set = _name_pair_set(pinned)  # the set with which `_list_icmp_errors` compares two addresses
     sets = {pair_set: [nft.add_pair_set(table, pair_set, overlay, 0, _PAIR_TIMEOUT_MS)]}
-    for name, addresses in guest_addresses.items():
+
+    for name, addresses in admissions.guest_sets.items():
         sets[name] = [nft.add_address_set(table, name, overlay, 0), nft.fill_set(table, name, addresses)]
-    for rule in pinned.allow:
-        name = name_set(pinned, rule.pattern)
+    for name in admissions.node_sets:
         sets[name] = [nft.add_address_set(table, name, overlay, 0)]
-        if rule.ports:
-            name = _name_port_set(rule.ports)
-            sets[name] = nft.add_port_ranges(table, name, merge_ports(rule.ports), 0)
+    for _, target in admissions.node_openings:  # there is one for every grant, even if it only names guests
+        if not target.has_all_ports:
+            name = _name_port_set(target.ports)
+            sets[name] = nft.add_port_ranges(table, name, merge_ports(target.ports), 0)
     return sets
 
 
 def _list_chains(
     pinned: Pinned,
     cluster_port: int,
-    guest_sets: Mapping[AccessRule, str],
-    guest_nets: Sequence[Network],
+    admissions: _Admissions,
     parts: list[Chain],
 ) -> list[Chain]:
     """Return the chains that every table has, with their rules. Those to which they jump are added to `parts`."""
     incoming_rules = [
         *_list_reply_rules(pinned),
-        *_list_admission_rules(_REQUESTS, pinned, cluster_port, guest_sets, guest_nets, parts),
+        *_list_admission_rules(_REQUESTS, pinned, cluster_port, admissions, parts),
     ]
     outgoing_rules = [
         *_list_exemptions_from_answers(pinned),
-        *_list_admission_rules(_ANSWERS, pinned, cluster_port, guest_sets, guest_nets, parts),
+        *_list_admission_rules(_ANSWERS, pinned, cluster_port, admissions, parts),
     ]
     labelling_rules = [
         nft.match_output(pinned.interface) + conditions + nft.set_label(_MAYBE_INBOUND)
@@ -304,8 +313,7 @@ def _list_admission_rules(
     leg: _Leg,
     pinned: Pinned,
     cluster_port: int,
-    guest_sets: Mapping[AccessRule, str],
-    guest_nets: Sequence[Network],
+    admissions: _Admissions,
     parts: list[Chain],
 ) -> Iterator[bytes]:
     """Yield the rules that accept one `leg` of the flows that peers may start, and drop all else. The chains to which
@@ -318,18 +326,18 @@ def _list_admission_rules(
 
     # Guests get what the access rules grant them. Everything else from their networks is dropped.
     for_guests: list[bytes] = []
-    for rule, set_name in guest_sets.items():
-        for_guests += _admit(leg, overlay, set_name, rule)
+    for set_name, target in admissions.guest_openings:
+        for_guests += _admit(leg, overlay, set_name, target)
     yield from _split_up(for_guests, parts)
-    for net in guest_nets:
+    for net in admissions.guest_nets:
         yield nft.match_family(net) + leg.load_client(net) + nft.compare_network(net) + nft.count_and_drop()
 
     # Every node may reach wesher's own ports. Anything more takes an access rule.
     for conditions in _list_own_ports(leg, pinned, cluster_port):
         yield conditions + is_served_here + nft.accept()
     for_nodes: list[bytes] = []
-    for rule in pinned.allow:
-        for_nodes += _admit(leg, overlay, name_set(pinned, rule.pattern), rule)
+    for set_name, target in admissions.node_openings:
+        for_nodes += _admit(leg, overlay, set_name, target)
     yield from _split_up(for_nodes, parts)
     yield nft.count_and_drop()
 
@@ -403,16 +411,16 @@ def _list_own_ports(leg: _Leg, pinned: Pinned, cluster_port: int) -> Iterator[by
     yield is_udp + nft.match_field(leg.server_port, DISCARD_PORT) + is_empty
 
 
-def _admit(leg: _Leg, overlay: Network, set_name: str, rule: AccessRule) -> Iterator[bytes]:
-    """Yield the nftables rules that grant the addresses in a set what the access `rule` allows."""
+def _admit(leg: _Leg, overlay: Network, set_name: str, target: Target) -> Iterator[bytes]:
+    """Yield the nftables rules that let the addresses in a set reach the `target`."""
     conditions = nft.match_family(overlay) + leg.load_client(overlay) + nft.look_up(set_name)
-    if rule.destination is not None:
-        conditions += leg.load_server(overlay) + nft.compare_network(rule.destination)
+    if target.destination is not None:
+        conditions += leg.load_server(overlay) + nft.compare_network(target.destination)
 
-    if not rule.ports:
+    if target.has_all_ports:
         yield conditions + nft.accept()
         return
-    is_to_port = nft.match_field_in_set(leg.server_port, _name_port_set(rule.ports))
+    is_to_port = nft.match_field_in_set(leg.server_port, _name_port_set(target.ports))
     for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
         yield nft.match_protocol(protocol) + conditions + is_to_port + nft.accept()
 

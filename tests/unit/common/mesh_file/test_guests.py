@@ -46,7 +46,7 @@ def test_a_node_learns_only_of_the_guests_that_it_admits() -> None:
         "WESHER_ACCEPT_ROUTES": "192.168.7.0/24,172.27.80.0/22=hub1",
         "WESHER_GUESTS": "anna-mac=172.27.80.9",
     }
-    assert [one.name for one in file.select_guests("without-rules")] == ["anna-mac", "bob-pc"]
+    assert [one.name for one in file.select("without-rules").guests] == ["anna-mac", "bob-pc"]
     assert not [*file.list_doubts(["db1"]), *file.list_idle_assertions(["db1"])]
 
 

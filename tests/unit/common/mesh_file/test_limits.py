@@ -105,13 +105,9 @@ def list_nets(numbers: range) -> list[str]:
         ),
         (write_section("gw*", routes=["192.168.0.0/16"]) + write_section("gw1", routes=list_nets(range(1))), "overlap"),
         (write_section("gw1", routes=["10.0.0.0/8"]), "contains the overlay net"),
-        (
-            write_section("gw1", ssh="gw1", routes=["192.168.7.0/24"], allow=["a:192.168.8.5:22"]),
-            "line 6: allow: 192.168.8.5/32 is not within one of the routes of gw1",
-        ),
         (write_section("db1", allow=["+".join(name_staff(5000))]), "the rules are too long; they can take 120 KiB"),
     ],
-    ids=range(8),
+    ids=range(7),
 )
 def test_what_a_node_would_refuse_is_a_mistake_in_the_file(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=error):

@@ -8,8 +8,9 @@ from itertools import combinations, product
 import pytest
 
 from privhelper.rules import matches_name
+from tests.unit.common.policy.oracle import is_open_to
 from wesher.common.config.guests import parse_guests
-from wesher.common.config.options import is_open_to, parse_access_rules
+from wesher.common.config.options import parse_access_rules
 from wesher.common.policy.digest import digest_policy
 from wesher.common.policy.policy import Policy
 

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.rules import matches_name
+from tests.unit.common.policy.oracle import is_open_to
 from wesher.common.config.changes import check_changes
-from wesher.common.config.options import is_open_to
 from wesher.common.config.settings import Settings
 from wesher.common.policy.narrowing import narrow, only_closes
 

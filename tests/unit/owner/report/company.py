@@ -11,7 +11,7 @@ from typing import Final
 
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
+from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile, parse_mesh_file
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, Health, Member, Route, Running
 from wesher.common.wording.text import Name
 from wesher.owner.fleet.fleet import Fleet
@@ -72,10 +72,7 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
         is_hidden=name.startswith(_HIDDEN),
         is_approved=True,
         members=tuple(_describe_member(name, other, n) for n, other in enumerate(names, start=1) if other != name),
-        routes=tuple(
-            Route(subnet=subnet, is_healthy=name != "office2")
-            for subnet in list_subnets(settings.get("WESHER_ROUTES", ""))
-        ),
+        routes=tuple(Route(subnet=subnet, is_healthy=name != "office2") for subnet in settings.list_subnets("routes")),
     )
     guests = tuple(
         Guest(
