@@ -19,9 +19,11 @@ import textwrap
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import zip_longest
 from typing import Final, NamedTuple, TextIO
 
 import rich.table
+from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.text import Text
@@ -175,6 +177,8 @@ def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
             print(format_prose(_prepare(part, stream).rstrip(), stream), file=stream)
         elif isinstance(part, Verbatim):
             stream.writelines(f"{_prepare(line, stream).rstrip()}\n" for line in part.lines)
+        elif part.rows and measure_width(stream) is None and not has_colours(stream):
+            stream.writelines(_align(part, stream))
         elif part.rows:
             console = _make_console(stream)
             with console.capture() as capture:
@@ -203,6 +207,16 @@ def _make_console(stream: TextIO) -> Console:
         emoji=False,
         highlight=False,
     )
+
+
+def _align(table: Table, stream: TextIO) -> Iterator[str]:
+    """Yield the lines of a table that is neither folded nor coloured. rich would take seconds for a large mesh's."""
+    rows = [table.headings, *table.rows] if table.headings else table.rows
+    texts = [[_prepare(cell.text if isinstance(cell, Span) else str(cell), stream) for cell in row] for row in rows]
+    widths = [max(map(cell_len, column)) for column in zip_longest(*(row[:-1] for row in texts), fillvalue="")]
+    for *cells, last_cell in texts:
+        padded_cells = [set_cell_size(cell, width) for cell, width in zip(cells, widths, strict=False)]
+        yield "  ".join((*padded_cells, last_cell)).rstrip() + "\n"
 
 
 def _render(table: Table, stream: TextIO) -> rich.table.Table:

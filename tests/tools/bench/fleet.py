@@ -24,6 +24,8 @@ from wesher.common.wording.text import Name
 
 MAX_TIME_S: Final = 60
 MAX_MEMORY_MB: Final = 200
+MAX_READING_S: Final = 3
+MAX_GROWTH: Final = 12  # for ten times the nodes and guests
 MAX_REPORT_RATIO: Final = 1.2  # to `status`, in both time and memory
 
 NET: Final = ip_network("10.70.0.0/16")
@@ -86,6 +88,23 @@ def measure_fleet_model(program: Program, *, size: int, guests: int) -> Iterator
     assert done.returncode == 0, done.stderr
     for command, seconds in json.loads(done.stdout).items():
         yield Result(f"modelled wait of wesher-owner {command}, s", seconds, size)
+
+
+def measure_reading_cost(program: Program, *, size: int) -> Iterator[Result]:
+    """Measure the commands that only read, on `size` nodes and as many guests, and compare a tenth of that."""
+    python = Path(program.path).with_name("python")
+    costs = {}
+    for count in (size // 10, size):
+        command = [python, "-BEs", Path(__file__).with_name("reading_cost.py"), str(count), str(count)]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        costs[count] = json.loads(done.stdout)
+
+    for command, cost in costs[size].items():
+        growth = cost["cpu_s"] / costs[size // 10][command]["cpu_s"]
+        yield Result(f"wesher-owner {command} with as many guests, CPU s", cost["cpu_s"], size, aim=MAX_READING_S)
+        yield Result(f"wesher-owner {command} with as many guests, MB", cost["peak_mb"], size, aim=MAX_MEMORY_MB)
+        yield Result(f"wesher-owner {command}, CPU time against a tenth of the size", growth, size, aim=MAX_GROWTH)
 
 
 def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:

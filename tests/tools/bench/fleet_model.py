@@ -25,7 +25,7 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.config.changes import list_changes
 from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import parse_mesh_file
-from wesher.common.rpc import protocol
+from wesher.common.rpc import diagnosis, protocol
 from wesher.common.wording.text import Name
 from wesher.owner.fleet.guests import make_request
 from wesher.owner.main import run_command
@@ -43,7 +43,9 @@ GUEST_NET: Final = ip_network("10.63.0.0/21")
 HUB: Final = "node0"
 OWNER: Final = OwnerEntry(bytes(32))
 
-_REQUESTS: Final = [kind for kind in vars(protocol).values() if isinstance(kind, type)]
+_REQUESTS: Final = [
+    kind for module in (protocol, diagnosis) for kind in vars(module).values() if isinstance(kind, type)
+]
 
 
 def make_key(name: str) -> bytes:
@@ -73,9 +75,18 @@ class Fleet:
         self.now_s = 0.0
         self._settings = {name: file.select(name) for name in names}
         self._guests = make_request(file, HUB).guests
+        self._known_guests = tuple(
+            protocol.KnownGuest(name=guest.name, public_key=guest.public_key, address=guest.address)
+            for guest in self._guests
+        )
         self._members = {
             name: protocol.Member(
-                name=Name(name), state="alive", address=NET[number], public_key=make_key(name), signer=OWNER.key
+                name=Name(name),
+                state="alive",
+                address=NET[number],
+                public_key=make_key(name),
+                signer=OWNER.key,
+                path="direct",
             )
             for number, name in enumerate(names, start=1)
         }
@@ -119,9 +130,15 @@ class Fleet:
 
     def _answer(self, name: str, request: object) -> object:
         settings = self._settings[name]
+        if type(request).__module__ == diagnosis.__name__:
+            return diagnosis.Steps(steps=())
+
         match request:
             case protocol.GetFacts():
-                return self._describe(name)
+                facts = self._describe(name)
+                return protocol.abridge(facts) if request.is_brief else facts
+            case protocol.GetHealth():
+                return protocol.Health(problems=(), broken=())
             case protocol.Apply():
                 self._settings[name] = dict(request.values)
             case protocol.GetPlan():
@@ -160,6 +177,7 @@ class Fleet:
             settings=tuple(settings.items()),
             from_file=tuple(settings),
             guests=self._guests if name == HUB else (),
+            known_guests=self._known_guests,
             guest_interface=interface if name == HUB else None,
             running=running,
         )

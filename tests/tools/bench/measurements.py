@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from tests.lab import Kind
 from tests.tools.bench.events import ABSENCES_S, RETAINED_S, measure_events
 from tests.tools.bench.first_ping import measure_first_ping
-from tests.tools.bench.fleet import measure_fleet, measure_fleet_model
+from tests.tools.bench.fleet import measure_fleet, measure_fleet_model, measure_reading_cost
 from tests.tools.bench.helper import measure_helper, measure_helper_start
 from tests.tools.bench.idle_traffic import measure_idle_traffic, measure_revocations
 from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
@@ -112,6 +112,9 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_this_wesher,
             [partial(measure_fleet_model, size=200, guests=100)],
             [partial(measure_fleet_model, size=12, guests=2)],
+        ),
+        "fleet-reading": Measurement(
+            is_this_wesher, [partial(measure_reading_cost, size=1000)], [partial(measure_reading_cost, size=50)]
         ),
         "team": Measurement(
             is_installable,

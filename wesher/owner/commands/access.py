@@ -11,9 +11,10 @@ from wesher.common.mesh_file.inventory import matches, suggest
 from wesher.common.output.messages import CommandError
 from wesher.owner import terminal
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.guests import drop_guest_nets
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.survey.requirements import require_all_listed
-from wesher.owner.survey.survey import read_running_facts, survey
+from wesher.owner.survey.survey import add_other_members, read_running_facts, survey
 from wesher.owner.views.access import AccessView, list_destinations, show_caveats
 
 
@@ -51,6 +52,8 @@ def show_access(project: Project, words: Sequence[str], source: str, *, as_json:
         fleet = survey(project, session, file, selection, read_running_facts(session, inventory))
         if source:
             _check_source(fleet, source, source_patterns)
+        if any(drop_guest_nets(destination.policy.subnets, inventory) for destination in list_destinations(fleet)):
+            fleet = add_other_members(session, fleet)  # only those that accept a subnet reach it
 
         view = AccessView(fleet, source, source_patterns)
         for destination in list_destinations(fleet):

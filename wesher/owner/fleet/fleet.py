@@ -63,6 +63,7 @@ class Fleet:
 
     health           the nodes' own checks
     endpoints        the result of a handshake with each hub
+    other_members    the members without a login that weren't selected, for the sake of their routes
     login_paths      the connections of this command's logins, as this computer sees them
     reported_paths   the same, as each node sees its own
     looked_up        the addresses at which ssh and the guests reach each node
@@ -80,6 +81,7 @@ class Fleet:
 
     health: Mapping[str, Health] = field(default_factory=dict)
     endpoints: Mapping[str, EndpointCheck] = field(default_factory=dict)
+    other_members: Sequence[MemberState] = ()
     login_paths: Sequence[LoginPath] = ()
     reported_paths: Mapping[str, LoginPath] = field(default_factory=dict)
     looked_up: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -115,12 +117,12 @@ class Fleet:
 
     @cached_property
     def nodes(self) -> Mapping[str, NodeState]:
-        """The running nodes that have answered, and then the `members`."""
+        """The running nodes that have answered, and then the members without a login."""
         nodes = {}
         for name, node in self.running.items():
             policy = Policy.of(self.facts[name].settings_in_force)
             nodes[name] = NodeState(name, node.address, in_force=policy, routes=policy)
-        for state in self.members:
+        for state in (*self.members, *self.other_members):
             nodes[state.name] = NodeState(state.name, state.member.address, state.infer_policy(self.file), state.routes)
         return nodes
 

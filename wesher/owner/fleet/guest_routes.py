@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from privhelper.addressing import Network
+from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import FromGuest, contains
 from wesher.common.policy.policy import Policy
@@ -80,7 +81,7 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
             if stranded:
                 yield (
                     f"the rules open {subnet} to {abbreviate_list(stranded)} in vain, because {hub} has no route to "
-                    f'it; add "{subnet}={"+".join(gateways)}" to accept-routes in the section of {hub}'
+                    f'it; add "{subnet}={name_gateways(file, subnet)}" to accept-routes in the section of {hub}'
                 )
 
 
@@ -100,6 +101,15 @@ def list_gateways(file: MeshFile, subnet: Network) -> list[str]:
         if advertised.overlaps(subnet):
             gateways += patterns
     return list(dict.fromkeys(gateways))
+
+
+def name_gateways(file: MeshFile, subnet: Network) -> str:
+    """Return the file's gateways of `subnet` as in `accept-routes`, or "" if it has none. A pattern is left out if its
+    nodes are there by name, so that no later node is trusted in advance."""
+    gateways = list_gateways(file, subnet)
+    names = [gateway for gateway in gateways if not gateway.endswith("*")]
+    patterns = [gateway for gateway in gateways if not any(matches([gateway], name) for name in names)]
+    return "+".join((*names, *patterns))
 
 
 def _list_entrances(file: MeshFile, hub: str, subnet: Network) -> list[Policy]:

@@ -160,6 +160,14 @@ def add_paths(session: Session, fleet: Fleet) -> Fleet:
     )
 
 
+def add_other_members(session: Session, fleet: Fleet) -> Fleet:
+    """Return the fleet with the members without a login that weren't selected. Nobody waits for a silent one."""
+    asked = {state.name for state in fleet.members}
+    members = list_members_without_login(fleet.inventory, fleet.running.values(), fleet.own.logins)
+    others = [member for name, member in members.items() if name not in asked]
+    return replace(fleet, other_members=check_members(session, fleet.file, fleet.running, others, waived=["*"]))
+
+
 def add_health(session: Session, fleet: Fleet, selection: Selection) -> Fleet:
     """Return the fleet with the chosen nodes' own checks, and a test of the selected hubs' endpoints."""
     inventory = fleet.inventory

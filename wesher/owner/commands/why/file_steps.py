@@ -22,7 +22,7 @@ from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.owner.commands.why.question import Question, find_advertised_subnet
 from wesher.owner.fleet.access import identify_guest
-from wesher.owner.fleet.guest_routes import list_gateways
+from wesher.owner.fleet.guest_routes import name_gateways
 from wesher.owner.fleet.guests import ServedGuest, to_guest
 
 
@@ -106,8 +106,8 @@ def _suggest_route(file: MeshFile, subnet: Network, advertisers: Sequence[str] =
     """
     if not file.inventory.owners:
         return str(subnet)
-    gateways = list_gateways(file, subnet) or [name for name in advertisers if file.inventory.find_node(name)]
-    return f"{subnet}={'+'.join(gateways) or 'GATEWAY'}"
+    listed_advertisers = "+".join(name for name in advertisers if file.inventory.find_node(name))
+    return f"{subnet}={name_gateways(file, subnet) or listed_advertisers or 'GATEWAY'}"
 
 
 def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts | None) -> Finding:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from functools import cache
 from math import comb
+from operator import attrgetter
 from typing import Final, NamedTuple, TypeVar
 
 from privhelper.addressing import Address, Network
@@ -128,6 +130,7 @@ class Mesh:
 
         self.families = group_by(self.devices, lambda device: device.family)
         self.up = [node for node in self.nodes.values() if not node.is_down]
+        self._fill_in_ordinary_paths()
         for name in fleet.health:
             self._read_paths(self.nodes[name])
 
@@ -146,20 +149,16 @@ class Mesh:
         A family is a group in the file, or a stem such as `web*`. The families with the most of these devices come
         first, and any beyond the limit are dropped.
         """
-        if len(devices) > limit:
-            groups = list(group_by(devices, lambda device: device.family).values())
-        else:
-            # Each device is a group of its own. If it is listed twice, it still gets only one label.
-            groups = list(group_by(devices, lambda device: device).values())
-        groups.sort(key=len, reverse=True)
+        if len(devices) <= limit:
+            return [Label(str(device), device=device) for device in dict.fromkeys(devices)]
 
         labels = []
-        for group in groups[:limit]:
-            first = group[0]
-            if len(group) == 1:
-                labels.append(Label(str(first), device=first))
+        for family, size in Counter(map(attrgetter("family"), devices)).most_common(limit):
+            if size == 1:
+                device = next(device for device in devices if device.family == family)
+                labels.append(Label(str(device), device=device))
             else:
-                labels.append(Label(first.family, size=len(group), total=len(self.families[first.family])))
+                labels.append(Label(family, size=size, total=len(self.families[family])))
         return labels
 
     def _add(self, name: str, token: str = "") -> Device:
@@ -272,6 +271,25 @@ class Mesh:
         check = self.fleet.endpoints.get(server.name)
         return check is not None and check.is_failure and guest.level is not Condition.OK
 
+    def _fill_in_ordinary_paths(self) -> None:
+        """Store a direct path for each member that a node has left out of a brief answer, if it has tested that."""
+        listed: dict[Device, set[str]] = {}  # by the nodes that have left any out
+        for name, health in self.fleet.health.items():
+            if self.running[name].omitted_members and health.broken is not None:
+                listed[self.nodes[name]] = {member.name.raw for member in self.running[name].members}
+
+        alive = [node for node in self.up if node.name in self.running or node.name in self.fleet.seen]
+        for node in alive:
+            node.paths = dict.fromkeys(alive if node in listed else listed, _DIRECT)
+            node.paths.pop(node, None)
+
+        # A member that a node does list may have any path, or none, unless that member vouches for it in turn.
+        for node, names in listed.items():
+            for peer in filter(None, map(self.nodes.get, names)):
+                if peer not in listed or node.name in listed[peer]:
+                    node.paths.pop(peer, None)
+                    peer.paths.pop(node, None)
+
     def _read_paths(self, node: Device) -> None:
         """Store each path that this node reports, on both the node and its peer, and mark the relays that it uses.
 
@@ -282,7 +300,11 @@ class Mesh:
             return
         broken_names = {name.raw for name in broken_peers}
 
-        for member in self.running[node.name].members:
+        members = self.running[node.name].members
+        if self.running[node.name].omitted_members:  # a tunnel can be broken although all looks well with its member
+            members += tuple(Member(name=name, state="alive") for name in broken_peers)
+
+        for member in members:
             peer = self.nodes.get(member.name.raw)
             if peer is None or peer is node or peer.is_down:
                 continue
@@ -299,13 +321,14 @@ class Mesh:
             peer.paths[node] = path
 
 
-_BROKEN: Final = Path(PathKind.BROKEN, "broken")
+_DIRECT: Final = Path(PathKind.DIRECT, "direct")
+BROKEN: Final = Path(PathKind.BROKEN, "broken")
 
 
 def _judge_path(member: Member, relay: Device | None, broken_names: Collection[str]) -> Path | None:
     """Return the path to a member, as one node sees it, or None if that is unknown."""
     if member.name.raw in broken_names or member.state == "failed":
-        return _BROKEN
+        return BROKEN
     if member.state != "alive" or not member.path:
         return None
     if member.path != "relayed":
@@ -320,7 +343,7 @@ def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
     if not relay_name:
         if reason == "over_tcp":
             return Path(PathKind.RELAYED, "over TCP")
-        return Path(PathKind.DIRECT, "direct")
+        return _DIRECT
 
     text = f"via {relay_name}"
     if reason:

@@ -14,7 +14,15 @@ from wesher.owner.fleet.endpoints import Result, name_guests
 from wesher.owner.fleet.members import Silence
 from wesher.owner.views.effects import WIDE_OPEN
 from wesher.owner.views.guests import list_guest_reports
-from wesher.owner.views.report.devices import MAX_NAME_CHARS, Condition, Device, Mesh, PathKind, group_by, show_name
+from wesher.owner.views.report.devices import (
+    BROKEN,
+    MAX_NAME_CHARS,
+    Condition,
+    Device,
+    Mesh,
+    group_by,
+    show_name,
+)
 from wesher.owner.views.status import NodeReport, find_subjects, report_members, report_nodes
 
 _MAX_NOTE_CHARS: Final = 1000
@@ -140,7 +148,9 @@ def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
 
 def _list_broken(node: Device) -> list[Device]:
     """Return the peers to which the node's tunnels are broken."""
-    return [peer for peer, path in node.paths.items() if path.kind is PathKind.BROKEN]
+    if BROKEN not in node.paths.values():  # the usual case, and much quicker to find out
+        return []
+    return [peer for peer, path in node.paths.items() if path == BROKEN]
 
 
 def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:

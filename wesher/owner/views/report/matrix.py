@@ -52,6 +52,8 @@ class Group(NamedTuple):
 
     def drop(self, device: Device | None) -> Group:
         """Return the group without this device."""
+        if device not in self.devices:
+            return self
         return self._replace(devices=[other for other in self.devices if other is not device])
 
 

@@ -6,6 +6,7 @@ from base64 import b64encode
 from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
 from hashlib import sha256
+from operator import attrgetter
 from pathlib import Path
 
 from wesher.common.policy.ports import ALL_TRAFFIC
@@ -62,5 +63,5 @@ def render(fleet: Fleet, cut_short: Collection[str] = ()) -> Iterator[str]:
 
 def _group_by_path(node: Device) -> object:
     """Return each distinct path of the node, with the nodes that it reaches that way. The worst comes first."""
-    peers_by_path = group_by(node.paths, lambda peer: node.paths[peer])
+    peers_by_path = group_by(sorted(node.paths, key=attrgetter("number")), node.paths.__getitem__)
     return sorted(peers_by_path.items(), reverse=True)
