@@ -152,5 +152,9 @@ def test_no_stranger_gets_in_whatever_happens_to_the_service(scene: Scene, keeps
     node.run_ok("sh", "-ec", reload)
     assert not can_send(node)
     until(lambda: check(node) == "", 30, "it is healthy")
+
+    node.run_ok("systemctl", "stop", AGENT, HELPER)
+    assert "guard_sources" in node.run_ok("nft", "list", "ruleset"), "a stop after a reload leaves the guard"
+    node.run_ok("sh", "-ec", f"systemctl start {AGENT}; {reload}")
     node.run_ok("wesher", "leave")
     until(lambda: "wesher" not in node.run_ok("nft", "list", "tables"), 10, "no table is left")

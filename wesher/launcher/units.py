@@ -24,6 +24,7 @@ from wesher.common.host.files import identify_file, umask
 from wesher.common.host.programs import run_program
 from wesher.common.output import messages
 from wesher.common.service.running_helper import (
+    ConfiguredSettings,
     find_helper,
     find_helper_of_service,
     list_former_interfaces,
@@ -40,6 +41,7 @@ from wesher.common.service.systemd import (
     read_service,
     systemctl,
 )
+from wesher.common.wording.faults import Fault
 from wesher.launcher.directories import remove_names
 from wesher.launcher.firewall.removal import remove_firewall
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
@@ -289,6 +291,19 @@ def remove_abandoned_tunnels(helper_unit: str, report: Callable[[str], None]) ->
                 f"the tunnels of {interface} stay up without access rules: {error.strerror}; "
                 f"run: sudo ip link del dev {interface}"
             ) from None
+
+
+def keep_guard(helper_unit: str) -> None:
+    """See to it that the guard outlasts the unit, whose helper has exited. Raises UserError."""
+    from wesher.launcher.firewall.tables import restore_lasting_copy  # noqa: PLC0415 - no boot needs it
+
+    for interface in list_former_interfaces(helper_unit.removesuffix(".service")):
+        owned_table = ConfiguredSettings(interface).recall("firewall-table")
+        try:
+            if owned_table:
+                restore_lasting_copy(interface, owned_table)
+        except OSError as error:
+            raise messages.UserError(str(Fault.GUARD_REFUSED(reason=error.strerror))) from None
 
 
 def _update_recorded_name(settings: Settings) -> None:

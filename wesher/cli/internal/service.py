@@ -23,7 +23,13 @@ from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
 from wesher.launcher.egress_unit import confine_agent
 from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
-from wesher.launcher.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels, restore_held_names
+from wesher.launcher.units import (
+    block_known_addresses,
+    keep_guard,
+    refresh_helper,
+    remove_abandoned_tunnels,
+    restore_held_names,
+)
 
 
 @click.group(hidden=True)
@@ -86,6 +92,13 @@ def confine(unit: str) -> None:
 def disconnect(unit: str) -> None:
     """Remove the tunnels that the helper of UNIT has left behind."""
     remove_abandoned_tunnels(unit, click.echo)
+
+
+@service.command()
+@click.argument("unit")
+def keep(unit: str) -> None:
+    """Keep the guard of UNIT's helper, which has exited."""
+    keep_guard(unit)
 
 
 @service.command()
