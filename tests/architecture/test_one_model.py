@@ -1,4 +1,4 @@
-"""Each kind of question has one place that answers it (ARCHITECTURE.md, "wesher-owner")."""
+"""Each kind of question has one place that answers it (ARCHITECTURE.md, "The owner's computer")."""
 
 from __future__ import annotations
 

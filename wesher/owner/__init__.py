@@ -1,12 +1,17 @@
 """wesher-owner, which manages a mesh over ssh from one file, and is the only program that uses an owner's key.
 
-It runs as an ordinary user, on their own computer, and no other program imports it. Start at main.py.
+It runs as an ordinary user, on their own computer, and no other program imports it. Start at main.py. A survey gives a
+`Fleet`, `diff` compares that with the mesh file to give a `Plan`, and a `Rollout` carries the plan out. Each package
+imports only from those below it:
 
-    commands/      one module for each procedure
-    guests/        what the file and the nodes say about guests, and how the two differ
+    commands/      one module for each command
+    rollout/       changing the nodes
+    survey/        asking the nodes
+    views/         a fleet or a plan as words, tables, JSON and HTML
+    changes/       what a mesh file would change, without I/O
+    fleet/         the mesh as a survey has found it, without I/O
     local/         this computer: the owner's key, the mesh file, and what the user has reviewed of it
     remote/        the hosts: logging in, becoming root, and asking many at once (common/rpc has the messages)
-    report/        the HTML page about the mesh
     signing/       what an owner may sign, and the record of it
     terminal.py    everything that the user sees or types
 

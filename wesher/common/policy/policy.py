@@ -2,7 +2,7 @@
 
 This is the only code that evaluates access rules. `plan`, `access`, `why`, the report, the assertions and the lock-out
 guard all ask it, and launcher/wireguard/access_table.py and gateway/rules.py compile its grants for the kernel.
-tests/contract/test_policy.py sends packets through those tables to hold them all to one answer.
+tests/contract/test_one_answer.py sends packets through those tables to hold them all to one answer.
 """
 
 from __future__ import annotations
