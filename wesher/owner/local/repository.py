@@ -35,11 +35,7 @@ def is_in_repository(path: str, mesh_file: str) -> bool:
 def is_linked_in_repository(path: str) -> bool:
     """Return whether `path` leads through a symbolic link in any git work tree."""
     *link_holders, _ = _list_holders(path)
-    return any(_is_in_work_tree(holder) for holder in link_holders)
-
-
-def _is_in_work_tree(directory: Path) -> bool:
-    return any(_list_work_trees(directory))
+    return any(any(_list_work_trees(holder)) for holder in link_holders)
 
 
 def _list_holders(path: str) -> Iterator[Path]:

@@ -244,15 +244,26 @@ class Connection:
 
     def _log_in(self, *, may_ask: bool) -> Outcome | None:
         """Log in by starting a new master connection. Return None on success, or else the failed login's outcome."""
-        # This selects the master's socket: either a private one, or the ControlPath of the user's own ssh.
-        self.is_shared_with_user = self._should_stay_open_for_user()
+        # If the user's own ssh would leave this jump host open, along with every hop before it, we do the same, and put
+        # the master at their ControlPath instead of a private one.
+        is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
+        self.is_shared_with_user = is_kept and not self.has_suspect_hop
 
         has_terminal = may_ask and self.may_have_terminal
         if has_terminal:
             self.has_asked = True  # remember that this login takes the terminal
 
         try:
-            done = self._start_master(has_terminal=has_terminal)
+            # This ssh logs in, and then stays in the background. It writes its errors to the log.
+            options = [*self._list_options(may_ask=has_terminal), "-fN", "-oLogLevel=INFO", f"-E{self._log}"]
+            done = exchange(
+                self._make_command(*options),
+                b"",
+                _PROMPT_TIMEOUT_S if has_terminal else LOGIN_TIMEOUT_S,
+                variables={} if has_terminal else _NO_QUESTIONS,
+                may_ask=has_terminal,
+                shows_errors=has_terminal and self._may_prompt,  # a banner may have an address to visit
+            )
         except Unresponsive as error:
             return self._record_failure(str(error), was_asking_allowed=may_ask)
 
@@ -260,27 +271,6 @@ class Connection:
         if done.status != 0:
             return self._record_failure(was_asking_allowed=may_ask)
         return None
-
-    def _should_stay_open_for_user(self) -> bool:
-        """Return whether this is a jump host, and the user's own ssh would leave it and every hop before it open.
-
-        We then do the same, unless any hop is suspect.
-        """
-        is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
-        return is_kept and not self.has_suspect_hop
-
-    def _start_master(self, *, has_terminal: bool) -> Outcome:
-        """Run an ssh that logs in, and then stays in the background. It writes its errors to the log."""
-        options = [*self._list_options(may_ask=has_terminal), "-fN", "-oLogLevel=INFO", f"-E{self._log}"]
-        command = self._make_command(*options)
-        return exchange(
-            command,
-            b"",
-            _PROMPT_TIMEOUT_S if has_terminal else LOGIN_TIMEOUT_S,
-            variables={} if has_terminal else _NO_QUESTIONS,
-            may_ask=has_terminal,
-            shows_errors=has_terminal and self._may_prompt,  # a banner may have an address to visit
-        )
 
     def borrow(self) -> bool:
         """Switch to the user's own ControlMaster if one is running, and return whether it was.
@@ -327,7 +317,11 @@ class Connection:
 
         If a rate limit may apply, `_prepare_login` repeats this outcome for a while instead of trying again.
         """
-        errors = self._collect_errors(unlogged_errors)
+        errors = f"{self.read_log()}\n{unlogged_errors}"
+        if self._jump_host and "Session open refused" in errors:  # the reason is only in the jump host's log
+            reasons = re.findall(r"open failed: (.*)", self._jump_host.read_log())
+            if reasons:
+                errors = f"its jump host {self._jump_host.target.destination} says: {reasons[-1]}"
         outcome = Outcome(SSH_FAILED, b"", errors)
 
         if REFUSED.search(errors):
@@ -339,15 +333,6 @@ class Connection:
         self.failure = _Failure(outcome, until=time.monotonic() + retry_after_s, was_asking_allowed=was_asking_allowed)
         self.is_shared_with_user = False  # we have no working master to share with the user's own ssh
         return outcome
-
-    def _collect_errors(self, unlogged_errors: str) -> str:
-        """Return ssh's log and the `unlogged_errors`, or the jump host's reason if it couldn't connect us."""
-        errors = f"{self.read_log()}\n{unlogged_errors}"
-        if self._jump_host and "Session open refused" in errors:  # the reason is only in the jump host's log
-            reasons = re.findall(r"open failed: (.*)", self._jump_host.read_log())
-            if reasons:
-                return f"its jump host {self._jump_host.target.destination} says: {reasons[-1]}"
-        return errors
 
     def read_log(self) -> str:
         """Return the end of what ssh and its proxy have logged, without mere notices, or "" if there is no log."""

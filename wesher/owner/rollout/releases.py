@@ -69,8 +69,9 @@ class Release:
             name_match = _FILE_NAME.fullmatch(path.name)
             if name_match is None:
                 raise CommandError(f"{path} is not a release file; their names look like wesher-1.0.0-1-amd64.run")
-            if publisher:
-                _check_is_signed(path, content, publisher)
+            checksum_line = f"{sha256(content).hexdigest()}  {path.name}"
+            if publisher and checksum_line not in _read_checksums(path.parent, publisher):
+                raise CommandError(f"{path} is not the file that the publisher has signed; download it again")
 
             version, ending = name_match.groups()
             versions.add(version)
@@ -98,8 +99,15 @@ class Release:
         """Install the release on a host, from its own kind of package if we have that, and otherwise from the .run
         file. Raises HostError if no file suits the host, or the installation fails."""
         system = host.run_ok(["sh", "-c", "uname -m; command -v dpkg || command -v rpm || true"]).output
-        architecture = _find_architecture(system)
-        package_format = _find_package_format(system)
+        architecture = next((_ARCHITECTURES[word] for word in system.split() if word in _ARCHITECTURES), None)
+        if architecture is None:
+            raise HostError("there is no release for its architecture; install wesher there with pip")
+
+        package_format = ""
+        if b"/dpkg\n" in system:
+            package_format = "deb"
+        elif b"/rpm\n" in system:
+            package_format = "rpm"
         package = self.files.get(f"{architecture}.{package_format}")
         installer = self.files.get(f"{architecture}.run")
 
@@ -112,33 +120,9 @@ class Release:
             raise HostError(f"it needs: --release wesher-{self.version}-{architecture}.run")
 
 
-def _find_architecture(output: bytes) -> str:
-    """Return our name for the architecture that `uname -m` has printed. Raises HostError if we don't build for it."""
-    for machine, architecture in _ARCHITECTURES.items():
-        if machine in output.split():
-            return architecture
-    raise HostError("there is no release for its architecture; install wesher there with pip")
-
-
-def _find_package_format(output: bytes) -> str:
-    """Return the format of the package manager whose path `command -v` has printed, or "" if there is none."""
-    if b"/dpkg\n" in output:
-        return "deb"
-    if b"/rpm\n" in output:
-        return "rpm"
-    return ""
-
-
 def is_release_file(path: str) -> bool:
     """Return whether a path has the name of a file that comes with a release, including its checksums."""
     return any(pattern.fullmatch(os.path.basename(path)) for pattern in (_FILE_NAME, _COMPANION))
-
-
-def _check_is_signed(path: Path, content: bytes, publisher: str) -> None:
-    """Check that a file is in the checksums that the publisher has signed. Raises CommandError if it isn't."""
-    line = f"{sha256(content).hexdigest()}  {path.name}"
-    if line not in _read_checksums(path.parent, publisher):
-        raise CommandError(f"{path} is not the file that the publisher has signed; download it again")
 
 
 def _read_checksums(directory: Path, publisher: str) -> list[str]:

@@ -17,12 +17,13 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet import census
+from wesher.owner.fleet.guest_search import describe_renamed, find_guests
 from wesher.owner.fleet.guests import ServedGuest, list_served
 from wesher.owner.local.project import Project, list_logins
 from wesher.owner.remote.session import Session, check_name, read_facts, read_roots_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.rollout.consent import Consent
-from wesher.owner.rollout.guest_revocation import GuestRevocation, describe_renamed, find_guests, require_cut_off
+from wesher.owner.rollout.guest_revocation import GuestRevocation, require_cut_off
 from wesher.owner.rollout.outage import (
     Outage,
     list_lost_subnets,

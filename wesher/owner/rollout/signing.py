@@ -7,7 +7,7 @@ signed so far is pooled from all nodes and verified here, so a single node can n
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -18,11 +18,11 @@ from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.statements import Certificate, Statements, Token, read_statement
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Deliver, Done, Member, Running
+from wesher.common.rpc.protocol import Deliver, Done, Running
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
-from wesher.owner.fleet.census import pool_statements
+from wesher.owner.fleet.census import chain_members, pool_statements
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
@@ -98,6 +98,7 @@ class Signing:
             raise CommandError("no node that has your key as an owner answers; see: wesher-owner status")
 
     def find_certificate(self, name: str, public_key: bytes | None) -> Certificate | None:
+        """Return a valid approval of this key under this name, if any node has one."""
         for certificate in self.ledger.statements.certificates:
             if certificate.name == name and certificate.public_key == public_key:
                 return certificate
@@ -125,9 +126,14 @@ class Signing:
             return fixed[name.lower()]
 
         unavailable = {*self.ledger.list_taken_addresses(name), *fixed.values(), *reserved}
-        former = self._find_former_address(name)
-        if former is not None and former not in unavailable and former in net:
-            return former
+
+        # The former address is in the name's last certificate or, without one, in the user's own record.
+        record = self.ledger.record
+        certificates = self.ledger.statements.certificates
+        former = [address for address, key in record.keys.items() if record.names[key] == name]
+        former += [certificate.address for certificate in certificates if certificate.name == name]
+        if former and former[-1] not in unavailable and former[-1] in net:
+            return former[-1]
 
         # An address that the nodes merely say is in use is avoided, unless no other is left.
         claimed = self._list_used_addresses(name)
@@ -138,15 +144,6 @@ class Signing:
             raise CommandError(f"all addresses that follow from the name {name} are taken; give it one in the file")
         return address
 
-    def _find_former_address(self, name: str) -> Address | None:
-        """Return the address in the name's last certificate or, without one, its last in the user's own record."""
-        record = self.ledger.record
-        addresses = [address for address, key in record.keys.items() if record.names[key] == name]
-        for certificate in self.ledger.statements.certificates:
-            if certificate.name == name:
-                addresses.append(certificate.address)
-        return addresses[-1] if addresses else None
-
     def resolve_conflict(self, name: str, address: Address) -> Address | None:
         """Return a free address if this one is approved for another name too, as two owners can do unawares."""
         certificates = self.ledger.statements.certificates
@@ -156,7 +153,7 @@ class Signing:
         return self.choose_address(name, taken)
 
     def check_address(self, name: str, address: Address) -> None:
-        """Raise CommandError if `address` is another node's, or outside the overlay net."""
+        """Check that `address` is in the overlay net, and is no other node's. Raises CommandError otherwise."""
         holders = {fixed: node for node, fixed in self.inventory.addresses.items() if node != name.lower()}
         holders |= self.ledger.list_taken_addresses(name)
         holder = holders.get(address)
@@ -179,11 +176,6 @@ class Signing:
                     claims[member.address] = f"{witness} says that {member.name} has it"
         return claims
 
-    def _list_members(self) -> Iterator[Member]:
-        """Yield the members as each node sees them, so most come several times."""
-        for node in self.nodes.values():
-            yield from node.members
-
     def approve(
         self,
         name: str,
@@ -205,7 +197,11 @@ class Signing:
         """
         key = encode_key(public_key)
         self.ledger.check_keys(name, public_key, gossip_key)
-        self._check_is_no_token_members_key(name, public_key)
+        for member in chain_members(self.nodes.values()):  # the ledger doesn't know the nodes that tokens have admitted
+            is_admitted_by_token = member.token and member.state != "revoked"
+            if is_admitted_by_token and member.public_key == public_key and member.name.raw != name:
+                raise KeyInUse(name, member.name)
+
         is_changing_name_or_address = bool(former_name)
         if not is_changing_name_or_address:
             self._revoke_other_keys(name, key)
@@ -233,13 +229,6 @@ class Signing:
             Decision(statement, line=f"signed {name} {address} {key}", row=("approve", name, address, fingerprint))
         )
 
-    def _check_is_no_token_members_key(self, name: str, public_key: bytes) -> None:
-        """Raise KeyInUse if a token has admitted this key under another name. The ledger doesn't know such nodes."""
-        for member in self._list_members():
-            is_admitted_by_token = member.token and member.state != "revoked"
-            if is_admitted_by_token and member.public_key == public_key and member.name.raw != name:
-                raise KeyInUse(name, member.name)
-
     def approve_in_place(self, name: str, node: Running, former_holders: Mapping[Address, str] = {}) -> None:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
@@ -251,29 +240,18 @@ class Signing:
 
         certificate = self.find_certificate(name, node.public_key)
         certified_address = certificate.address if certificate else None
-        self._warn_of_suspicious_address(name, node, certified_address, former_holders.get(node.address))
-        self.approve(name, node.public_key, node.gossip_key, certified_address or node.address)
-
-    def _warn_of_suspicious_address(
-        self, name: str, node: Running, certified_address: Address | None, former_holder: str | None
-    ) -> None:
-        """Add a warning if a node's present address was approved for another node, or if the node has chosen it itself.
-
-        `former_holder` is the name for which an earlier owner has approved that address, if any.
-        """
         address = node.address
-        if former_holder is not None and former_holder != name:
-            self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holder)}")
-            return
+        former_holder = former_holders.get(address)
+        is_assigned = (
+            address in (self.inventory.addresses.get(name.lower()), certified_address) or former_holder == name
+        )
 
-        is_assigned_by_file = address == self.inventory.addresses.get(name.lower())
-        is_assigned_by_owner = address == certified_address or former_holder == name
-        if is_assigned_by_file or is_assigned_by_owner:
-            return
-
-        if not is_derived(node.net, name.encode(), address):
+        if former_holder not in (None, name):
+            self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holders[address])}")
+        elif not is_assigned and not is_derived(node.net, name.encode(), address):
             usual = derive(node.net, name.encode(), attempt=0)
             self.warnings.append(f"{name} has chosen the address {address} itself; its name would give it {usual}")
+        self.approve(name, node.public_key, node.gossip_key, certified_address or address)
 
     def _revoke_other_keys(self, name: str, key: str) -> None:
         """Decide to revoke the valid keys of a name, apart from `key`.
@@ -290,16 +268,13 @@ class Signing:
                 continue
 
             self.revoke(old_key)
-            if self._is_approved_and_alive(name):
+            members = chain_members(self.nodes.values())
+            if any(member.name.raw == name and member.state == "alive" and member.signer for member in members):
                 self.warnings.append(f"a node called {name} is in the mesh right now, and this locks it out")
 
     def _list_names_of(self, key: str) -> list[str]:
         """Return the names, or the patterns of tokens, for which a key has been signed."""
         return [name for signed_key, name in self.ledger.list_names() if signed_key == key]
-
-    def _is_approved_and_alive(self, name: str) -> bool:
-        members = self._list_members()
-        return any(member.name.raw == name and member.state == "alive" and member.signer for member in members)
 
     def revoke(
         self, key: str, *, is_recorded: bool = True, action: str = "revoke", unknown: str = "a key that nobody knows"
@@ -318,6 +293,7 @@ class Signing:
         self.add(Decision(statement, line, row=(action, holders or unknown, "", f"key {key}")))
 
     def add(self, decision: Decision) -> None:
+        """Put a decision into the batch, and into the ledger against which the next one is checked."""
         self.decisions.append(decision)
         self.ledger.record.add(decision.line)
 

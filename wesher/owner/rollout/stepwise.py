@@ -55,7 +55,7 @@ def survey_all(session: Session, names: Collection[str]) -> dict[str, Running]:
 
 
 def await_contact(
-    session: Session, names: Collection[str], signers: Collection[bytes] | None, timeout_s: float | None = None
+    session: Session, names: Collection[str], signers: Collection[bytes] | None, timeout_s: float = GOSSIP_TIMEOUT_S
 ) -> str:
     """Wait until the nodes see each other alive and, unless `signers` is None, approved by one of those owners.
 
@@ -68,14 +68,12 @@ def await_contact(
             return f"wesher is not responding on {abbreviate_list(list(failures))}"
         return find_gap(nodes, signers)
 
-    if timeout_s is None:
-        timeout_s = GOSSIP_TIMEOUT_S
     with terminal.step(abbreviate_list(list(names)), "waiting until they see each other"):
         return retry(timeout_s, describe_gap, is_good=lambda gap: not gap)
 
 
 def require_contact(session: Session, names: Collection[str], signers: Collection[bytes]) -> None:
-    """Like `await_contact`, but raise CommandError if a gap remains."""
+    """Wait until the nodes see each other approved by one of the `signers`. Raises CommandError on timeout."""
     if gap := await_contact(session, names, signers):
         raise CommandError(f"{gap}; see: wesher-owner status")
 

@@ -104,12 +104,14 @@ class TunnelWatch:
         return losses
 
     def _survey(self, names: Iterable[str]) -> Survey:
+        """Have these nodes test their tunnels now, without setting aside those that fail."""
         tunnels, errors = self.session.try_each(read_tunnels, names)
         unreachable = [name for name, error in errors.items() if isinstance(error, Unreachable)]
         failed = [name for name in errors if name not in unreachable]
         return Survey(tunnels, unreachable, failed)
 
     def _set_baseline(self, survey: Survey) -> None:
+        """Make the survey's working tunnels the ones that the next turn must not lose."""
         self.baseline = {name: tunnels for name, tunnels in survey.tunnels.items() if tunnels.working}
 
 

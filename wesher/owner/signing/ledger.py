@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
@@ -47,6 +47,7 @@ class Ledger:
     record: OwnerRecord
 
     def has_signed(self, signed: SignedStatement) -> bool:
+        """Return whether the signature is the `signer`'s, and not another owner's."""
         return is_signed((self.signer,), self.net, signed.statement, signed.signature)
 
     def list_names(self) -> list[tuple[str, str]]:
@@ -145,7 +146,13 @@ class Ledger:
         Raises CommandError if the prefix covers the name of an approved node, or if `choose_range` finds no range.
         """
         revoked_keys = self.find_revoked()
-        self._check_prefix(prefix, revoked_keys)
+        approved_names = {name for key, name in self.list_names() if key not in revoked_keys and not name.endswith("*")}
+        covered_names = sorted(Name(name) for name in approved_names if covers(prefix, name))
+        if covered_names:
+            raise CommandError(
+                f"a token for {prefix}* could impersonate {abbreviate_list(covered_names)}, which an owner has "
+                "approved; choose a prefix that no approved node has"
+            )
 
         valid_tokens = []
         revoked_tokens = []
@@ -160,16 +167,6 @@ class Ledger:
         used_networks = set(used)
         used_networks.update(map(ip_network, signed_addresses))
         return choose_range(self.net, prefix, wanted, valid_tokens, revoked_tokens, used_networks)
-
-    def _check_prefix(self, prefix: str, revoked_keys: Collection[str]) -> None:
-        """Raise CommandError if a token with this prefix could take the name of an approved node."""
-        approved_names = {name for key, name in self.list_names() if key not in revoked_keys and not name.endswith("*")}
-        covered_names = sorted(Name(name) for name in approved_names if covers(prefix, name))
-        if covered_names:
-            raise CommandError(
-                f"a token for {prefix}* could impersonate {abbreviate_list(covered_names)}, which an owner has "
-                "approved; choose a prefix that no approved node has"
-            )
 
 
 def find_free_address(net: Network, name: str, taken: Container[Address]) -> Address | None:

@@ -46,7 +46,7 @@ def choose_range(
 
     Raises CommandError if the range is unusable or conflicts with a `valid` token, or if `net` is full.
     """
-    shared = _find_shared_range(prefix, valid)
+    shared = next((token.addresses for token in valid if token.has_prefix(prefix)), None)
     if shared is not None and wanted is not None and wanted != shared:
         raise CommandError(
             f"the tokens for {Name(prefix)}* share the range {shared}; leave out --range, or revoke them first"
@@ -56,16 +56,18 @@ def choose_range(
     required = wanted or shared
     if required is None:
         return _choose_free_range(net, prefix, other_tokens, revoked, used)
-    _check_range(net, required, other_tokens)
+
+    if not is_inside(required, net):
+        raise CommandError(f"{required} is not inside the overlay net {net}; pass a --range that is")
+    if not _has_usable_address(net, required):
+        raise CommandError(f"no node can use {required}, which is at the edge of {net}; pass a larger --range")
+    for token in other_tokens:
+        if token.addresses.overlaps(required):
+            raise CommandError(
+                f"the range {required} overlaps {token.addresses}, which belongs to {Name(token.prefix)}*; each "
+                "prefix needs its own, and `wesher-owner invite --list` shows those that are taken"
+            )
     return required
-
-
-def _find_shared_range(prefix: str, tokens: Collection[Token]) -> Network | None:
-    """Return the range that the tokens with this prefix share, or None if there is no such token."""
-    for token in tokens:
-        if token.has_prefix(prefix):
-            return token.addresses
-    return None
 
 
 def _choose_free_range(
@@ -88,7 +90,9 @@ def _choose_free_range(
     if own_former_ranges:
         latest_own_range = own_former_ranges[-1]
         candidates.insert(0, latest_own_range)
-    free_ranges = [candidate for candidate in candidates if _is_free(net, candidate, other_tokens)]
+    taken = [token.addresses for token in other_tokens]
+    usable_ranges = [candidate for candidate in candidates if _has_usable_address(net, candidate)]
+    free_ranges = [candidate for candidate in usable_ranges if not _overlaps_any(candidate, taken)]
     if not free_ranges:
         raise CommandError(
             f"the overlay net {net} has no room for another range of the usual size; revoke a token that you no longer "
@@ -99,20 +103,15 @@ def _choose_free_range(
     first_choice = free_ranges[0]
     if first_choice in own_former_ranges:
         return first_choice
-    return _choose_least_used(free_ranges, retired=other_former_ranges, used=used)
 
-
-def _choose_least_used(ranges: Collection[Network], retired: Collection[Network], used: Collection[Network]) -> Network:
-    """Return the best of the `ranges`: clear of the `retired` ones if possible, and overlapping the fewest `used`."""
-    for addresses in ranges:
-        if not _overlaps_any(addresses, retired) and not _overlaps_any(addresses, used):
+    for addresses in free_ranges:
+        if not _overlaps_any(addresses, other_former_ranges) and not _overlaps_any(addresses, used):
             return addresses
 
     def rank(addresses: Network) -> tuple[bool, int]:
-        overlap_count = sum(addresses.overlaps(network) for network in used)
-        return _overlaps_any(addresses, retired), overlap_count
+        return _overlaps_any(addresses, other_former_ranges), sum(map(addresses.overlaps, used))
 
-    return min(ranges, key=rank)
+    return min(free_ranges, key=rank)
 
 
 def _overlaps_any(addresses: Network, networks: Collection[Network]) -> bool:
@@ -123,27 +122,8 @@ def is_inside(addresses: Network, net: Network) -> bool:
     return addresses[0] in net and addresses[-1] in net
 
 
-def _check_range(net: Network, addresses: Network, other_tokens: Collection[Token]) -> None:
-    """Raise CommandError if the range is outside `net`, has no usable address, or overlaps that of another token."""
-    if not is_inside(addresses, net):
-        raise CommandError(f"{addresses} is not inside the overlay net {net}; pass a --range that is")
-    if not _has_usable_address(net, addresses):
-        raise CommandError(f"no node can use {addresses}, which is at the edge of {net}; pass a larger --range")
-    for token in other_tokens:
-        if token.addresses.overlaps(addresses):
-            raise CommandError(
-                f"the range {addresses} overlaps {token.addresses}, which belongs to {Name(token.prefix)}*; each "
-                "prefix needs its own, and `wesher-owner invite --list` shows those that are taken"
-            )
-
-
-def _is_free(net: Network, addresses: Network, other_tokens: Collection[Token]) -> bool:
-    if not _has_usable_address(net, addresses):
-        return False
-    return not any(token.addresses.overlaps(addresses) for token in other_tokens)
-
-
 def _has_usable_address(net: Network, addresses: Network) -> bool:
+    """Return whether a range has more than just the first or the last address of `net`, which no node can take."""
     return addresses.num_addresses > 1 or not is_edge(net, addresses[0])
 
 

@@ -156,9 +156,11 @@ class _EndpointTest:
             return EndpointCheck(Result.NOT_SERVED, text)
 
         try:
-            mismatch = self._find_mismatch(admission)
-            if mismatch:
-                return EndpointCheck(Result.NOT_SERVED, mismatch)
+            if admission.port != self._endpoint.port:
+                text = f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
+                return EndpointCheck(Result.NOT_SERVED, text)
+            if self.inventory.guest_nets[self.host.name].key not in (None, node_key):
+                return EndpointCheck(Result.NOT_SERVED, "it lacks the guest-key in the file; run: wesher-owner apply")
 
             self._try_addresses(node_key, addresses)
             if any(address in self._silent for address in addresses):
@@ -169,15 +171,6 @@ class _EndpointTest:
             with suppress(HostError):  # if this fails, a timer on the node removes the probe
                 self.host.ask(DismissProbe(public_key=self._probe.public_key), Done)
         return self._judge(addresses)
-
-    def _find_mismatch(self, admission: ProbeAdmission) -> str:
-        """Return a text with the fix if the node's interface has another port or key than the file, or else ""."""
-        if admission.port != self._endpoint.port:
-            return f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
-        file_key = self.inventory.guest_nets[self.host.name].key
-        if file_key is not None and file_key != admission.public_key:
-            return "it lacks the guest-key in the file; run: wesher-owner apply"
-        return ""
 
     def _list_login_addresses(self) -> list[Address]:
         """Return where ssh reaches the node. Behind a proxy, only a public address means the same on this computer."""
@@ -192,30 +185,21 @@ class _EndpointTest:
     def _try_addresses(self, node_key: bytes, addresses: Iterable[Address]) -> None:
         """Shake hands with each address that can be tested from here, and note why any other is skipped."""
         for address in addresses:
+            source = paths.find_source_address(address)  # it is in the mesh if a subnet route or an exit leads there
             if process.cancelled.is_set():
                 self._skipped[address] = "the command was interrupted"
             elif self.is_avoided(str(address)):
                 self._skipped[address] = f"{address} may be a host that is being locked out"
-            elif self._is_through_mesh(address):
+            elif any(paths.is_in_mesh(end, self.inventory) for end in (address, source) if end):
                 self._skipped[address] = f"this computer reaches {address} through the mesh, unlike a guest"
             else:
-                self._try_address(node_key, address)
-
-    def _try_address(self, node_key: bytes, address: Address) -> None:
-        try:
-            has_answered = handshake.shake_hands(self._probe, node_key, address, self._endpoint.port)
-        except OSError:
-            self._skipped[address] = f"this computer has no route to {address}"
-            return
-        if has_answered:
-            self._answering.append(address)
-        else:
-            self._silent.append(address)
-
-    def _is_through_mesh(self, address: Address) -> bool:
-        """Return whether the address lies in the mesh, or a subnet route or this computer's own exit leads to it."""
-        source = paths.find_source_address(address)
-        return any(paths.is_in_mesh(end, self.inventory) for end in (address, source) if end)
+                try:
+                    if handshake.shake_hands(self._probe, node_key, address, self._endpoint.port):
+                        self._answering.append(address)
+                    else:
+                        self._silent.append(address)
+                except OSError:
+                    self._skipped[address] = f"this computer has no route to {address}"
 
     def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
         """Return the result for the endpoint, once `_try_addresses` has sorted each of its `addresses` into
