@@ -20,7 +20,7 @@ from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import MAX_NAME, Network
 from privhelper.owner import revocation_statement, token_statement, wrap_statement
-from wesher.common.config.options import parse_name_pattern, parse_seconds
+from wesher.common.config.options import parse_duration, parse_name_pattern
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.extensions import SignedStatement
@@ -90,10 +90,8 @@ def parse_expiry(text: str) -> int:
     """Return the time that lies a duration such as 90d ahead, in seconds since 2020.
 
     Raises ValueError if the duration is invalid or out of range, and CommandError if this host's clock is not set."""
-    duration_s = int(parse_seconds(text))
-    if not text[-1].isalpha():  # `--expires 90` hardly means seconds
-        raise ValueError(f"'{text}' has no unit; add s, m, h or d, as in 90d")
-    if not 0 < duration_s <= MAX_EXPIRY - seconds_since_2020():
+    duration_s = parse_duration(text)
+    if duration_s > MAX_EXPIRY - seconds_since_2020():
         raise ValueError(f"'{text}' is out of range; leave it out for no expiry")
     if seconds_since_2020() < MIN_VALID_TIME_S:
         raise CommandError("this host's clock is not set, so the token would have expired already; set the clock")

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime
 from typing import Final
 
-from wesher.common.config.options import parse_seconds
+from wesher.common.config.options import parse_duration
 
 _EXAMPLE: Final = "2027-01-11T17:00:00Z"
 
@@ -36,9 +35,7 @@ def from_text(text: str) -> int:
 
 def from_duration(text: str, now: float) -> int:
     """Return the expiry that lies a duration such as 7d ahead. Raises ValueError if that is malformed or too long."""
-    if not re.fullmatch("[1-9][0-9]*[smhd]", text):
-        raise ValueError(f"{text!r} is not a duration; use a number followed by s, m, h or d, as in 7d")
-    return check_expiry(int(now + parse_seconds(text)))
+    return check_expiry(int(now + parse_duration(text)))
 
 
 def to_datetime(expires_at: int) -> datetime:
