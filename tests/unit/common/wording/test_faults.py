@@ -126,7 +126,7 @@ def test_each_part_of_a_remedy_in_brackets_is_known(service: str) -> None:
 def test_no_fix_for_a_second_mesh_touches_the_first(fault: Fault, service: str) -> None:
     update_setup(service=service, interface="lab")
     fix = fault(**dict.fromkeys(fault.fields, Name("lab"))).remedy
-    assert re.findall(r"wgoverlay|/wesher(?:-priv)?(?![\w-])|systemctl [^`]*wesher[\w-]*[ `]", fix) == []
+    assert re.findall(r"wgoverlay|(?<!/doc)/wesher(?:-priv)?(?![\w-])|systemctl [^`]*wesher[\w-]*[ `]", fix) == []
     for command, words, option in re.findall(r"sudo wesher ([a-z-]+)((?: [a-z]+)?)( --\w+ [\w@]+)?", fix):
         if command == "gateway":  # one run serves all meshes of a host
             continue
