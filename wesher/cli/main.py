@@ -152,7 +152,11 @@ def _put_command_first(args: list[str]) -> list[str]:
     if not args:
         return ["agent"]
 
-    log_level_length = _count_log_level_words(args[0])
+    log_level_length = 0
+    if args[0] == "--log-level":
+        log_level_length = 2
+    elif args[0].startswith("--log-level="):
+        log_level_length = 1
     log_level_words = args[:log_level_length]
     later_words = args[log_level_length:]
     if later_words and later_words[0] == "agent":
@@ -163,15 +167,6 @@ def _put_command_first(args: list[str]) -> list[str]:
     if starts_with_daemon_option:
         return ["agent", *args]
     return args
-
-
-def _count_log_level_words(first_word: str) -> int:
-    """Return how many words a leading --log-level takes up with its value, or 0."""
-    if first_word == "--log-level":
-        return 2
-    if first_word.startswith("--log-level="):
-        return 1
-    return 0
 
 
 @click.group(
@@ -209,7 +204,8 @@ def _run_command() -> NoReturn:
     except ValueError as error:
         _exit_with_error(str(error), 2)
 
-    command = _get_command_name(sys.argv[1:])
+    first_word = sys.argv[1] if len(sys.argv) > 1 else ""
+    command = first_word if first_word in (*_COMMANDS, *_GROUP_OPTIONS) else "agent"
     if command in _COMMANDS_THAT_KEEP_ROOT:
         keep_root()
 
@@ -217,7 +213,14 @@ def _run_command() -> NoReturn:
     # class, so the fallback is an empty tuple, which catches nothing.
     no_args_error: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
     try:
-        _prepare_process(command)
+        if command in _COMMANDS_WITH_CLUSTER_KEY:
+            restart_without_key()
+        obey_stop_signals(is_daemon=command in _DAEMON_COMMANDS)  # after the exec, which would drop a handled signal
+        if is_in_container():
+            from wesher.cli.container import refuse_host_command  # noqa: PLC0415 - a host never needs it
+
+            update_setup(is_container=True)
+            refuse_host_command(command, sys.argv[2:])
         cli.main(prog_name="wesher", standalone_mode=False)
     except no_args_error as error:
         click.echo(error.format_message(), err=True)
@@ -235,23 +238,6 @@ def _run_command() -> NoReturn:
             raise
         _exit_with_error(_handle_system_error(error), 1)
     sys.exit(0)
-
-
-def _prepare_process(command: str) -> None:
-    """Hide any cluster key from other users, set up the stop signals, and adapt to a container if this is one."""
-    if command in _COMMANDS_WITH_CLUSTER_KEY:
-        restart_without_key()
-    obey_stop_signals(is_daemon=command in _DAEMON_COMMANDS)  # after the exec, which would drop a handled signal
-    if is_in_container():
-        _adapt_to_container(command)
-
-
-def _adapt_to_container(command: str) -> None:
-    """Word all fixes for containers, and raise CommandError if the command only works on a host."""
-    from wesher.cli.container import refuse_host_command  # noqa: PLC0415 - a host never needs it
-
-    update_setup(is_container=True)
-    refuse_host_command(command, sys.argv[2:])
 
 
 class ExtractedKey(NamedTuple):
@@ -314,28 +300,18 @@ def restart_without_key() -> None:
     # An empty or overridden WESHER_CLUSTER_KEY gives no key to pass on. We still restart, to get rid of the variable.
     argv = [sys.executable, "-I", "-m", "wesher", *extracted.argv]
     if extracted.key is not None:
-        _require_valid_key(extracted.key)
-        fd = _write_key_to_memfd(extracted.key)
+        from wesher.common.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
+
+        try:
+            parse_cluster_key(extracted.key)
+        except ValueError as error:
+            raise click.UsageError(f"--cluster-key: {error}") from None
+        fd = make_memfd("cluster-key", extracted.key.encode("utf-8", "surrogateescape"))
+        os.fchmod(fd, 0o600)
+        os.set_inheritable(fd, True)
         argv.append(f"--cluster-key-file=/proc/self/fd/{fd}")
 
     os.execve(sys.executable, argv, extracted.environment)  # noqa: S606 - this program
-
-
-def _require_valid_key(key: str) -> None:
-    try:
-        parse_cluster_key(key)
-    except ValueError as error:
-        raise click.UsageError(f"--cluster-key: {error}") from None
-
-
-def _write_key_to_memfd(key: str) -> int:
-    """Return the descriptor of a private in-memory file that holds `key`. It stays open across an exec."""
-    from wesher.common.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
-
-    fd = make_memfd("cluster-key", key.encode("utf-8", "surrogateescape"))
-    os.fchmod(fd, 0o600)
-    os.set_inheritable(fd, True)
-    return fd
 
 
 def _handle_system_error(error: OSError) -> str:
@@ -347,13 +323,6 @@ def _handle_system_error(error: OSError) -> str:
         return f"cannot write the output: {error.strerror}; redirect it elsewhere"
     subject = "" if error.filename is None else f"{error.filename}: "
     return f"unexpected system error: {subject}{error.strerror or error}"
-
-
-def _get_command_name(words: Sequence[str]) -> str:
-    """Return the first word if it is a command, or an option such as --help. Otherwise return `agent`."""
-    if words and words[0] in (*_COMMANDS, *_GROUP_OPTIONS):
-        return words[0]
-    return "agent"
 
 
 def _is_sudo_installed() -> bool:

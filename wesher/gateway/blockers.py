@@ -62,6 +62,7 @@ _FORWARD_OPENINGS: Final = {
 _INPUT_OPENINGS: Final = {
     # firewalld accepts whatever was redirected, unless it has StrictForwardPorts=yes. Then it only accepts the ports
     # that it redirects too, over any protocol, and no other kind of rule has a say.
+    # That mode needs nftables 1.0.7.
     Manager.FIREWALLD: _Opening(
         "firewall-cmd --permanent --add-rich-rule='rule family=ipv{version} destination address={destination} "
         f"forward-port port=53 protocol=udp to-port={NAMES_PORT}'",

@@ -34,7 +34,8 @@ def test_only_an_opening_that_a_reload_undoes_is_called_temporary(monkeypatch: p
 
 @pytest.mark.parametrize("zone", ["accept", REJECT])
 def test_a_strict_firewalld_is_told_of_the_redirected_queries(monkeypatch: pytest.MonkeyPatch, zone: str) -> None:
-    """It rejects them before any zone sees them, and its table is locked against nft."""
+    """It rejects them before any zone sees them, and its table is locked against nft. The command was tried by
+    hand, with firewalld 2.3 and nftables 1.1."""
     warning = warn(monkeypatch, QUERY, "firewalld", filter_INPUT=[STRICT, zone], filter_INPUT_dnat=[REJECT])
     assert warning.endswith(
         "run: sudo firewall-cmd --permanent --add-rich-rule='rule family=ipv4 destination address=172.31.87.1/32 "

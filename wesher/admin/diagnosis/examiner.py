@@ -13,7 +13,6 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.options import AccessRule
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.command_answers import End, InvitationData, Key, Tunnel, TunnelEnds
 from wesher.admin.control.daemon import Daemon
@@ -35,13 +34,15 @@ from wesher.admin.diagnosis.probes import EndpointResult, ProbeSettings
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
-from wesher.common.config.options import Contact, describe_value, parse_join
+from wesher.common.config.options import Contact, parse_join
 from wesher.common.findings import Finding, Severity, broken, ok
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.files import identify_file
 from wesher.common.host.release import is_in_container
 from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, UserError
+from wesher.common.policy.grants import Grant, Target
+from wesher.common.policy.ports import ALL_TRAFFIC
 from wesher.common.waiting import pause
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
@@ -92,7 +93,12 @@ class TunnelExaminer:
         errors = []
         tunnel_faults = list(self._find_diverting_rules())
         try:
-            tunnel_faults += self._test_expected_tunnels()  # also sets `self.unreached`
+            self._proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
+            if not all(proof.works for proof in self._proofs.values()):
+                self._refresh_status()  # a peer may have failed in the meantime
+                port = self._read_ports().wireguard
+                tunnel_faults += find_broken_tunnels(self._status, self._proofs, port, self._explain_opening_ports())
+            self.unreached = list_unreached(self._status, self._proofs)
         except CommandError as error:
             errors.append(str(error))
 
@@ -100,30 +106,14 @@ class TunnelExaminer:
         peers_by_line = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
 
         # A tunnel that works, but runs over TCP, may be hiding a closed UDP port.
-        tcp_peers = [peer for peer in list_tcp_peers(self._status) if self._has_working_tunnel(peer.name)]
+        working_names = {name for name, proof in self._proofs.items() if proof.works}
+        tcp_peers = [peer for peer in list_tcp_peers(self._status) if peer.name in working_names]
         udp_fault = self._find_udp_fault(tcp_peers)
         if udp_fault:
             peers_by_line[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
 
         self.subjects = peers_by_line
         return errors + list(peers_by_line)
-
-    def _test_expected_tunnels(self) -> list[StatusFault]:
-        """Test all tunnels that should work, remember the results, and return the faults of the broken ones. Raises
-        CommandError if the tests cannot run."""
-        self._proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
-
-        faults: list[StatusFault] = []
-        if not all(proof.works for proof in self._proofs.values()):
-            self._refresh_status()  # a peer may have failed in the meantime
-            port = self._read_ports().wireguard
-            faults += find_broken_tunnels(self._status, self._proofs, port, self._explain_opening_ports())
-
-        self.unreached = list_unreached(self._status, self._proofs)
-        return faults
-
-    def _has_working_tunnel(self, name: Name) -> bool:
-        return name in self._proofs and self._proofs[name].works
 
     def _explain_faults(
         self, findings: Sequence[StatusFault], *, has_broken_tunnels: bool
@@ -133,7 +123,8 @@ class TunnelExaminer:
         The tunnels to the first few nodes that the findings name are examined, so that their lines can give a cause. A
         finding gets no line if the agent has only guessed it from missed pings, and our tests explain or disprove it.
         """
-        names = _list_nodes_to_examine(findings)
+        distinct_names = dict.fromkeys(finding.examined for finding in findings if finding.examined is not None)
+        names = list(distinct_names)[:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
             results = pool.map(self._examine_tunnel_or_skip, names)
             steps_by_name = dict(zip(names, results, strict=True))
@@ -188,7 +179,14 @@ class TunnelExaminer:
         """
         ports = self._read_ports()
         # A tunnel to another peer that does run over UDP shows that the cause isn't at this node's end.
-        udp_peer_by_tcp_peer, unexplained_peers = self._match_with_udp_peers(tcp_peers)
+        udp_peer_by_tcp_peer = {}
+        unexplained_peers = []
+        for name, peer in {peer.name: peer for peer in tcp_peers}.items():
+            udp_peer = find_udp_peer(self._status, peer)
+            if udp_peer is None:
+                unexplained_peers.append(name)
+            else:
+                udp_peer_by_tcp_peer[name] = udp_peer
 
         is_public = not self._status.node.hidden
         if is_public:
@@ -218,20 +216,6 @@ class TunnelExaminer:
         names = abbreviate_list(unexplained_peers)
         return Fault.OVER_TCP(names=names, port=ports.gossip, wireguard_port=ports.wireguard)
 
-    def _match_with_udp_peers(self, tcp_peers: Sequence[ListedPeer]) -> tuple[dict[Name, Name], list[Name]]:
-        """For each of the `tcp_peers`, look for another peer whose tunnel shows that this node's UDP gets that far.
-        Return the matches by TCP peer, and the TCP peers without a match."""
-        udp_peer_by_tcp_peer = {}
-        unmatched_peers = []
-        tcp_peers_by_name = {peer.name: peer for peer in tcp_peers}
-        for name, peer in tcp_peers_by_name.items():
-            udp_peer = find_udp_peer(self._status, peer)
-            if udp_peer is None:
-                unmatched_peers.append(name)
-            else:
-                udp_peer_by_tcp_peer[name] = udp_peer
-        return udp_peer_by_tcp_peer, unmatched_peers
-
     def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
 
@@ -257,9 +241,14 @@ class TunnelExaminer:
             tests = self._test_tunnel(peer)
 
         # Ask only after the tests, so that the far end can tell whether their packets arrived.
-        near_end, far_end = self._ask_both_ends(near, far)
+        near_end, far_end = self._daemon.post(TunnelEnds, {"name": far.raw, "other": near.raw}).ends
+        near_end = replace(near_end, name=near)  # the names that we asked for, whatever the agent says
+        far_end = replace(far_end, name=far)
         if not is_from_here:
-            self._require_known(near_end, far_end)
+            if near_end.addr is None and not is_ignoring(far_end):
+                raise CommandError(f"this node does not know {near}; see: sudo wesher members")
+            if near_end.failure and far != self.own_name and peer is None:
+                raise CommandError(f"this node does not know {far}; see: sudo wesher members")
         elif peer is None and not is_ignoring(near_end):
             # `far` is not a peer, and the reason is not that this node discards its gossip. So probe it as a host.
             return {"member": broken(self._diagnose_non_member(far.raw))}
@@ -270,19 +259,6 @@ class TunnelExaminer:
             if not tests.proof.works:
                 facts = self._add_possible_causes(facts, follows_relay=follows_relay)
         return examine(facts)
-
-    def _ask_both_ends(self, near: Name, far: Name) -> tuple[End, End]:
-        """Return the reports of `near` and `far` on the tunnel between them, under the names that we asked for."""
-        near_end, far_end = self._daemon.post(TunnelEnds, {"name": far.raw, "other": near.raw}).ends
-        return replace(near_end, name=near), replace(far_end, name=far)
-
-    def _require_known(self, near: End, far: End) -> None:
-        """Raise CommandError if this node knows too little about an end of another node's tunnel to examine it."""
-        if near.addr is None and not is_ignoring(far):
-            raise CommandError(f"this node does not know {near.name}; see: sudo wesher members")
-        is_far_known = far.name == self.own_name or self.find_peer(far.name) is not None
-        if near.failure and not is_far_known:
-            raise CommandError(f"this node does not know {far.name}; see: sudo wesher members")
 
     def _add_gossip_facts(self, facts: TunnelFacts, tests: LocalTests) -> TunnelFacts:
         """Return `facts` plus what this node can learn about a public far end outside the tunnel: why UDP fails if the
@@ -303,10 +279,19 @@ class TunnelExaminer:
         if probe is not None and probe.has_cluster_key:
             facts = replace(facts, witness=self._find_witness(far))
 
-        if facts.is_hidden(facts.far):
-            facts = replace(facts, firewall_fault=self._find_firewall_fault(far))
+        # This host's firewall isn't to blame while other nodes behind NAT get past it, as through a redirected port.
+        do_others_get_in = any(
+            peer.is_hidden and peer.name != far and peer.state == "alive" for peer in self._status.peers
+        )
+        if facts.is_hidden(facts.far) and not do_others_get_in:
+            facts = replace(facts, firewall_fault=self.find_closed_ports())
 
-        relay = facts.relay or self._guess_relay(facts)
+        # The agent won't pick a relay whose tunnel is down, so guess the one that two nodes behind NAT could use.
+        relay = facts.relay
+        needs_relay = facts.is_hidden(facts.near) and facts.is_hidden(facts.far)
+        is_relay_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
+        if relay is None and needs_relay and not is_relay_missing:
+            relay = find_live_public_peer(self._status)
         if follows_relay and relay is not None and relay != far:
             facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
         return facts
@@ -324,16 +309,15 @@ class TunnelExaminer:
         if any(low <= port <= high for low, high in report.open_ports):
             return None
 
-        target = _describe_forbidden_target(port, behind)
-        rule = self._format_allowing_rule(port, behind)
+        if behind is None:
+            target = f"port {port}"
+        elif port:
+            target = str(Endpoint(behind, port))
+        else:
+            target = str(behind)
+        needed = Target(((port, port),) if port else ALL_TRAFFIC, None if behind is None else ip_network(behind))
+        rule = shlex.quote(str(Grant((str(self.own_name),), needed)))
         return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=rule)
-
-    def _format_allowing_rule(self, port: int, behind: Address | None) -> str:
-        """Return the access rule that would let this node through, quoted for a shell."""
-        ports = ((port, port),) if port else ()
-        destination = None if behind is None else ip_network(behind)
-        rule = AccessRule(str(self.own_name), ports, destination)
-        return shlex.quote(describe_value((rule,)))
 
     def list_port_contacts(self) -> Sequence[Contact]:
         """Return the contacts in --join that name another port than the cluster port."""
@@ -352,22 +336,6 @@ class TunnelExaminer:
 
         fault = find_port_fault(name, probed, contact.port, cluster_port)
         return broken(fault or Fault.BOTH_PORTS_SILENT(name=name, other_port=contact.port, port=cluster_port))
-
-    def _find_firewall_fault(self, hidden: Name) -> Diagnosis | None:
-        """Return the fault if this host's firewall keeps out the node `hidden`, which is behind NAT. The firewall isn't
-        blamed while other such nodes get past it, as they may through a redirected port."""
-        for peer in self._status.peers:
-            if peer.is_hidden and peer.name != hidden and peer.state == "alive":
-                return None
-        return self.find_closed_ports()
-
-    def _guess_relay(self, facts: TunnelFacts) -> Name | None:
-        """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""
-        needs_relay = facts.is_hidden(facts.near) and facts.is_hidden(facts.far)
-        is_relay_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
-        if not needs_relay or is_relay_missing:
-            return None
-        return find_live_public_peer(self._status)
 
     def _find_witness(self, public: Name) -> Name | None:
         """Return a node behind NAT that has a working tunnel over UDP to the node `public`, or None. Such a witness
@@ -429,6 +397,14 @@ class TunnelExaminer:
             if not can_ping(address):
                 ping_ban = describe_ping_ban()
 
+        fitting_mtu = None  # what the agent recommends, if it has found paths that are too narrow
+        for problem in self._status.problems:
+            if problem.fault is Fault.NO_WIDE_PATH:
+                fitting_mtu = int(str(problem.values["number"]))
+
+        # A container may not share the hosts file to which the helper writes.
+        written_file = self._daemon.settings.find("hosts-file-id") if is_in_container() else None
+
         return LocalTests(
             route_source=route_source,
             proof=proof,
@@ -436,10 +412,10 @@ class TunnelExaminer:
             tunnel_ms=tunnel_ms,
             full_size_ms=full_size_ms,
             mtu=mtu,
-            fitting_mtu=self._find_fitting_mtu(),
+            fitting_mtu=fitting_mtu,
             hosts_name=hosts_name,
             named_addr=resolve(hosts_name.raw),
-            has_other_hosts_file=self._has_other_hosts_file(),
+            has_other_hosts_file=written_file not in (None, identify_file("/etc/hosts")),
         )
 
     def _prove_tunnel(self, peer: ListedPeer) -> Proof:
@@ -448,38 +424,19 @@ class TunnelExaminer:
             return self._proofs[peer.name]
         return prove_tunnels([peer], self._daemon)[peer.name]
 
-    def _find_fitting_mtu(self) -> int | None:
-        """Return the MTU that the agent recommends, if it has found paths that are too narrow."""
-        for problem in self._status.problems:
-            if problem.fault is Fault.NO_WIDE_PATH:
-                return int(str(problem.values["number"]))
-        return None
-
-    def _has_other_hosts_file(self) -> bool:
-        """Return whether this is a container that doesn't share the hosts file to which the helper writes."""
-        written = self._daemon.settings.find("hosts-file-id") if is_in_container() else None
-        return written not in (None, identify_file("/etc/hosts"))
-
     def _add_outer_probe(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
         """Probe the peer's gossip port outside the tunnel, and return a copy of `tests` with the results."""
         probe = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
         if probe is not None and probe.has_tcp_failed:
-            probe = self._probe_redirected_port(gossip.ip) or probe
+            port_contacts = self.list_port_contacts()  # the peer may be reached through such a port instead
+            if port_contacts:
+                redirected = self._probe_contact(Contact(str(gossip.ip), port_contacts[0].port)).best_result
+                if redirected is not None and redirected.is_node:
+                    probe = redirected
 
         is_silent = probe is not None and probe.has_tcp_failed
         answers_echo = is_silent and measure_round_trip(gossip.ip) is not None
         return replace(tests, outer=probe, answers_echo=answers_echo)
-
-    def _probe_redirected_port(self, address: Address) -> EndpointResult | None:
-        """If --join names another port than the cluster port, probe that one at `address`. Return the result only if a
-        node answers."""
-        contacts = self.list_port_contacts()
-        if not contacts:
-            return None
-        probe = self._probe_contact(Contact(str(address), contacts[0].port)).best_result
-        if probe is None or not probe.is_node:
-            return None
-        return probe
 
     def _probe_contact(self, contact: Contact) -> ContactResult:
         """Probe `contact`. If this process is root, a child does the probing as the agent's user, which is assumed to
@@ -516,6 +473,7 @@ class TunnelExaminer:
         overlay_addrs[self.own_name] = self._status.node.overlay_addr
         ports = self._read_ports()
         diverting_rule = next(self._find_diverting_rules(), None)
+        hosts_refusals = {refusal.name: refusal.hosts_reason for refusal in self._status.refused}  # only this node's
 
         facts = TunnelFacts(
             near=near,
@@ -526,24 +484,27 @@ class TunnelExaminer:
             far_since_s=None,
             relay=None,
             has_public_member=find_live_public_peer(self._status) is not None,
-            hosts_refusal=self._find_hosts_refusal(near.name, far.name),
+            hosts_refusal=hosts_refusals.get(far.name) if near.name == self.own_name else None,
             rule_in_front=None if diverting_rule is None else diverting_rule.fault,
             interface=self._daemon.interface,
             gossip_port=ports.gossip,
             wireguard_port=ports.wireguard,
             port_advice=self._explain_opening_ports(),
         )
-        far_peer = self.find_peer(far.name)
-        return facts if far_peer is None else _add_peer_facts(facts, far_peer)
+        peer = self.find_peer(far.name)
+        if peer is None:
+            return facts
 
-    def _find_hosts_refusal(self, near: Name, far: Name) -> Diagnosis | None:
-        """Return why `near` has no hosts entry for `far`. The status only knows about this node's own hosts file."""
-        if near != self.own_name:
-            return None
-        for refusal in self._status.refused:
-            if refusal.name == far:
-                return refusal.hosts_reason
-        return None
+        # This node's status also fills in the far end's state and gossip address, if the reports lack them.
+        return replace(
+            facts,
+            near=replace(near, state=near.state or peer.state),
+            far=replace(far, addr=far.addr or peer.gossip_addr),
+            far_since_s=peer.since_s,
+            relay=peer.relay,
+            path="" if tests is None else describe_path(peer),
+            is_punched=peer.path_reason == "punched",
+        )
 
     def _diagnose_non_member(self, host: str) -> Diagnosis:
         """Explain why `host` is not a member, probing it if it is the name or address of a host."""
@@ -581,8 +542,11 @@ class TunnelExaminer:
         """Return why no node has answered at `contact`, or None if none of these causes applies: the address is that of
         a container on this host, the port isn't the cluster port, or the host is in a subnet that nobody routes."""
         name = Name(contact.host)
-        if fault := self._find_bridge_fault(best.endpoint.ip):
-            return fault
+        address = best.endpoint.ip
+        if self._daemon.settings.find("allow"):  # access rules keep this host's containers out
+            fault = find_untrusted_bridges(address.version).get(find_route_interface(address))
+            if fault:
+                return fault
 
         has_other_port = contact.port not in (0, cluster_port)  # it is 0 if the contact names no port
         if has_other_port:
@@ -595,12 +559,6 @@ class TunnelExaminer:
         if is_host_silent and _is_remote_private(best.endpoint.ip):
             return Fault.NO_SUBNET(name=name)
         return None
-
-    def _find_bridge_fault(self, address: Address) -> Diagnosis | None:
-        """Return the fault if `address` is one of this host's containers, and the access rules keep it out."""
-        if not self._daemon.settings.find("allow"):
-            return None
-        return find_untrusted_bridges(address.version).get(find_route_interface(address))
 
     def _find_diverting_rules(self) -> Iterator[StatusFault]:
         """Yield a fault for each routing rule that diverts mesh traffic from the tunnels."""
@@ -636,26 +594,6 @@ def _has_any_node_answered(probed: ContactResult) -> bool:
     return False
 
 
-def _add_peer_facts(facts: TunnelFacts, peer: ListedPeer) -> TunnelFacts:
-    """Return `facts` plus what this node's status says about the far end, `peer`. That also fills in the far end's
-    state and gossip address if the reports lack them."""
-    return replace(
-        facts,
-        near=replace(facts.near, state=facts.near.state or peer.state),
-        far=replace(facts.far, addr=facts.far.addr or peer.gossip_addr),
-        far_since_s=peer.since_s,
-        relay=peer.relay,
-        path="" if facts.local is None else describe_path(peer),
-        is_punched=peer.path_reason == "punched",
-    )
-
-
-def _list_nodes_to_examine(faults: Sequence[StatusFault]) -> list[Name]:
-    """Return the first few distinct nodes whose tunnels may reveal the causes of `faults`."""
-    distinct_names = dict.fromkeys(finding.examined for finding in faults if finding.examined is not None)
-    return list(distinct_names)[:MAX_EXAMINED_PEERS]
-
-
 def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Finding], *, has_broken_tunnels: bool) -> bool:
     """Return whether `fault` is only the agent's inference, and the tests have explained or disproved it.
 
@@ -669,12 +607,6 @@ def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Finding], *, has_b
     if fault is Fault.NOT_REACHED:
         return "return path" in steps and steps["return path"].severity is Severity.OK
     return False
-
-
-def _describe_forbidden_target(port: int, behind: Address | None) -> str:
-    if behind is None:
-        return f"port {port}"
-    return str(Endpoint(behind, port)) if port else str(behind)
 
 
 def _is_remote_private(address: Address) -> bool:

@@ -141,7 +141,11 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
         if gossip_fault is not None:
             yield StatusFault(gossip_fault, examined=peer.name)
 
-    yield from _list_refusals(status)
+    for refusal in status.refused:
+        if refusal.peer_reason:
+            yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ", about=[refusal.name])
+        else:
+            yield StatusFault(refusal.hosts_reason, f"no hosts line for {refusal.name}: ")
 
 
 def _convert_agent_problems(status: NodeStatus) -> Iterator[StatusFault]:
@@ -248,21 +252,16 @@ def _describe_failure(group: Sequence[ListedPeer]) -> StatusFault:
     return StatusFault(fault, examined=latest.name, about=names)
 
 
-def _list_refusals(status: NodeStatus) -> Iterator[StatusFault]:
-    """Yield a fault for each member to which this node has refused a tunnel or a line in the hosts file."""
-    for refusal in status.refused:
-        if refusal.peer_reason:
-            yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ", about=[refusal.name])
-        else:
-            yield StatusFault(refusal.hosts_reason, f"no hosts line for {refusal.name}: ")
-
-
 def _list_involved(problem: Diagnosis, status: NodeStatus) -> list[Name]:
     """Return the peers that one of the agent's problems is about."""
     if problem.fault in (Fault.NO_PUBLIC_MEMBER, Fault.TUNNELS_SILENT):
         return [peer.name for peer in status.peers if not peer.is_hidden]
 
-    mentioned = _collect_mentioned_names(problem)
+    mentioned: set[str] = set()
+    for field in problem.values.keys() & {"name", "names"}:
+        value = problem.values[field]
+        mentioned.update(value.names if isinstance(value, NameList) else [str(value)])
+
     involved = []
     for peer in status.peers:
         # The agent may know a contact only by its address.
@@ -270,19 +269,6 @@ def _list_involved(problem: Diagnosis, status: NodeStatus) -> list[Name]:
         if str(peer.name) in mentioned or is_address_mentioned:
             involved.append(peer.name)
     return involved
-
-
-def _collect_mentioned_names(problem: Diagnosis) -> set[str]:
-    """Return the names and addresses in the problem's fields "name" and "names"."""
-    mentioned: set[str] = set()
-    for field, value in problem.values.items():
-        if field not in ("name", "names"):
-            continue
-        if isinstance(value, NameList):
-            mentioned.update(value.names)
-        else:
-            mentioned.add(str(value))
-    return mentioned
 
 
 def _list_lost_public_nodes(status: NodeStatus) -> list[ListedPeer]:
@@ -385,21 +371,15 @@ def find_broken_tunnels(
             # which, each tunnel has to be examined, so every peer gets a fault of its own.
             fault = Fault.RELAYED_SILENT if peers[name].is_hidden else Fault.TUNNEL_DOWN
             yield StatusFault(fault(name=name), examined=name)
-        else:
-            symptom = _classify_symptom(peers[name], proof, is_port_open=is_port_open)
+        elif peers[name].is_hidden:
+            symptom = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
             names_by_symptom.setdefault(symptom, []).append(name)
+        else:
+            names_by_symptom.setdefault(classify_broken_tunnel(proof), []).append(name)
 
     for symptom, names in names_by_symptom.items():
         diagnosis = symptom(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports)
         yield StatusFault(diagnosis, about=names)
-
-
-def _classify_symptom(peer: ListedPeer, proof: Proof, *, is_port_open: bool) -> Fault:
-    """Choose the fault for a broken tunnel from this public node to `peer`. `is_port_open` says whether some node
-    behind NAT gets through to this one."""
-    if not peer.is_hidden:
-        return classify_broken_tunnel(proof)
-    return Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
 
 
 def list_unreached(status: NodeStatus, proofs: Mapping[Name, Proof]) -> tuple[Name, ...]:

@@ -93,12 +93,20 @@ def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Pro
     peer doesn't report what it receives. Raises CommandError if the interface is in another network namespace.
     """
     peers_by_name = {peer.name: peer for peer in peers}
-    endpoints = _list_inner_endpoints(peers_by_name.values())
+    endpoints = {}  # each peer's gossip port at its overlay address
+    for name, peer in peers_by_name.items():
+        can_have_tunnel = peer.endpoint is not None or peer.is_hidden
+        if can_have_tunnel and peer.overlay_addr and peer.gossip_addr:
+            endpoints[name] = Endpoint(peer.overlay_addr, peer.gossip_addr.port)
     interface = daemon.interface
-    if endpoints and not _has_interface(interface):
+    if endpoints and not any(name == interface for _, name in socket.if_nameindex()):
         raise CommandError(f"no interface {interface} here; if the tunnels are in a container, run the command there")
 
-    answers_ms = _connect_through_tunnels(peers_by_name, endpoints, daemon)
+    # An answer only counts if the tunnel has received something, because this host's own firewall can refuse a
+    # connection too, and a proxy can accept it.
+    times_ms = measure_connect_times(endpoints, interface, _compute_timeout(peers_by_name.values()))
+    rx_bytes_now = {peer.name: peer.rx_bytes for peer in daemon.get(NodeStatus).peers}
+    answers_ms = {name: ms for name, ms in times_ms.items() if rx_bytes_now.get(name) != peers_by_name[name].rx_bytes}
     proofs = {name: Proof(answers_ms.get(name)) for name in peers_by_name}
 
     silent_names = [name for name in endpoints if name not in answers_ms and peers_by_name[name].state != "failed"]
@@ -114,31 +122,6 @@ def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Pro
             else:
                 proofs[name] = proof
     return proofs
-
-
-def _list_inner_endpoints(peers: Iterable[ListedPeer]) -> dict[Name, Endpoint]:
-    """Return each peer's gossip port at its overlay address, leaving out the peers that can't have a tunnel."""
-    endpoints = {}
-    for peer in peers:
-        can_have_tunnel = peer.endpoint is not None or peer.is_hidden
-        if can_have_tunnel and peer.overlay_addr and peer.gossip_addr:
-            endpoints[peer.name] = Endpoint(peer.overlay_addr, peer.gossip_addr.port)
-    return endpoints
-
-
-def _has_interface(interface: str) -> bool:
-    return any(name == interface for _, name in socket.if_nameindex())
-
-
-def _connect_through_tunnels(
-    peers: Mapping[Name, ListedPeer], endpoints: Mapping[Name, Endpoint], daemon: Daemon
-) -> dict[Name, float]:
-    """Connect to all `endpoints`, and return the milliseconds that each answer took. An answer only counts if the
-    tunnel has received something, because this host's own firewall can refuse a connection too, and a proxy can accept
-    it."""
-    answers_ms = measure_connect_times(endpoints, daemon.interface, _compute_timeout(peers.values()))
-    rx_bytes_now = {peer.name: peer.rx_bytes for peer in daemon.get(NodeStatus).peers}
-    return {name: time_ms for name, time_ms in answers_ms.items() if rx_bytes_now.get(name) != peers[name].rx_bytes}
 
 
 def _compute_timeout(peers: Iterable[ListedPeer]) -> float:
@@ -166,23 +149,16 @@ def measure_connect_times(
                 began = time.monotonic()
                 if sender.connect_ex((str(ip), port)) in (0, EINPROGRESS):
                     selector.register(sender, selectors.EVENT_WRITE, _Attempt(sender, name, began))
-        return _await_answers(selector, timeout_s)
 
-
-def _await_answers(selector: selectors.BaseSelector, timeout_s: float) -> dict[Name, float]:
-    """Wait for the connection attempts in `selector`. Return the milliseconds until each was accepted or refused."""
-    answers_ms = {}
-    deadline = time.monotonic() + timeout_s
-    while selector.get_map():
-        remaining_s = deadline - time.monotonic()
-        if remaining_s <= 0:
-            break
-        for key, _ in selector.select(remaining_s):
-            attempt: _Attempt = key.data
-            selector.unregister(attempt.sender)
-            if attempt.sender.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (0, ECONNREFUSED):
-                answers_ms[attempt.name] = (time.monotonic() - attempt.began) * 1000
-    return answers_ms
+        answers_ms = {}
+        deadline = time.monotonic() + timeout_s
+        while selector.get_map() and time.monotonic() < deadline:
+            for key, _ in selector.select(deadline - time.monotonic()):
+                attempt: _Attempt = key.data
+                selector.unregister(attempt.sender)
+                if attempt.sender.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (0, ECONNREFUSED):
+                    answers_ms[attempt.name] = (time.monotonic() - attempt.began) * 1000
+        return answers_ms
 
 
 def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
@@ -200,53 +176,36 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         near, far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
         near_reports.append(near.tunnel)
         far_reports.append(far.tunnel)
-        proof = _infer_proof(near_reports, far_reports)
+        proof = Proof(
+            arrives=infer_packet_arrival(near_reports[1:], far_reports),
+            comes_back=infer_packet_arrival(far_reports, near_reports),
+            refusal=far.tunnel.refusal if far.tunnel is not None and far.tunnel.refusal else None,
+        )
 
         is_answered = answer_ms is not None
         if is_answered and proof.comes_back:  # our counters confirm that the answer came through the tunnel
             return Proof(answer_ms)
 
         has_peer_failed = near.state == "failed"  # an end's `state` is how it sees the other end
-        if has_peer_failed:
-            return proof
-        if _has_lasting_refusal(proof, round_number=len(far_reports)) or _is_conclusive(proof, is_repeated=is_repeated):
+        has_lasting_refusal = proof.refusal is not None and len(far_reports) >= _FIRST_ROUND_FOR_REFUSALS
+        if has_peer_failed or has_lasting_refusal or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 
         if time.monotonic() >= deadline:
-            needs_repetition = _may_be_late_answers(proof, far.tunnel) and not is_repeated
-            if not needs_repetition:
-                return _conclude_at_deadline(proof)
+            # A Go node reports no counters, so what has come from it may be late answers to earlier traffic.
+            may_be_late_answers = far.tunnel is None and proof.comes_back
+            if is_repeated or not may_be_late_answers:
+                # If our packets arrive, the peer's WireGuard has acknowledged them by now, so its own must get lost.
+                return proof._replace(comes_back=False) if proof.arrives else proof
             # Start over, and see whether more packets arrive.
             near_reports = [near.tunnel]  # the new baseline
             deadline += MAX_SILENCE_S
             is_repeated = True
 
-        answer_ms = _send_test_packets(peer, gossip, daemon.interface)
-
-
-def _infer_proof(near_reports: Sequence[ListedPeer | Tunnel | None], far_reports: Sequence[Tunnel | None]) -> Proof:
-    """Return what the successive reports of both ends show. The near end's begin with a baseline from earlier on."""
-    latest = far_reports[-1]
-    refusal = None
-    if latest is not None and latest.refusal:
-        refusal = latest.refusal
-    return Proof(
-        arrives=infer_packet_arrival(near_reports[1:], far_reports),
-        comes_back=infer_packet_arrival(far_reports, near_reports),
-        refusal=refusal,
-    )
-
-
-def _has_lasting_refusal(proof: Proof, *, round_number: int) -> bool:
-    """Return whether the peer refuses the tunnel, although it has had time to accept a new node."""
-    return proof.refusal is not None and round_number >= _FIRST_ROUND_FOR_REFUSALS
-
-
-def _may_be_late_answers(proof: Proof, far_report: Tunnel | None) -> bool:
-    """Return whether our only evidence is that packets have come from the peer. Such packets may be late answers to
-    traffic from before the test."""
-    lacks_far_counters = far_report is None  # a Go node never reports any
-    return lacks_far_counters and bool(proof.comes_back)
+        answer_ms = measure_round_trip(gossip.ip, timeout_s=1)
+        if not answer_ms:
+            times_ms = measure_connect_times({peer.name: gossip}, daemon.interface, _compute_timeout([peer]))
+            answer_ms = times_ms.get(peer.name)
 
 
 def _is_conclusive(proof: Proof, *, is_repeated: bool) -> bool:
@@ -255,21 +214,6 @@ def _is_conclusive(proof: Proof, *, is_repeated: bool) -> bool:
     if proof.arrives is False or proof.comes_back is False:
         return True
     return proof.works and (proof.arrives is True or is_repeated)
-
-
-def _conclude_at_deadline(proof: Proof) -> Proof:
-    """Return the verdict once time is up. If our packets arrive, the peer's WireGuard has acknowledged them by now, so
-    its packets must be getting lost."""
-    return proof._replace(comes_back=False) if proof.arrives else proof
-
-
-def _send_test_packets(peer: ListedPeer, gossip: Endpoint, interface: str) -> float | None:
-    """Ping the peer, or failing that, connect to its `gossip` port. Return the milliseconds until an answer, if any."""
-    ping_ms = measure_round_trip(gossip.ip, timeout_s=1)
-    if ping_ms:
-        return ping_ms
-    answers_ms = measure_connect_times({peer.name: gossip}, interface, _compute_timeout([peer]))
-    return answers_ms.get(peer.name)
 
 
 def infer_packet_arrival(
@@ -289,19 +233,12 @@ def infer_packet_arrival(
         if has_sender_reported or has_more_than_initiations:
             return True
 
-    # Nothing is known to have arrived. That only shows a loss if enough has been sent.
-    if _count_sent_bytes(sender) >= _MIN_LOST_BYTES:
+    # Nothing is known to have arrived. That only shows a loss if enough has been sent. The last report is left out,
+    # because the packets that it adds may still be in flight.
+    sent_counts = [report.tx_bytes for report in sender[:-1] if report is not None]
+    if sent_counts and sent_counts[-1] - sent_counts[0] >= _MIN_LOST_BYTES:
         return False
     return None
-
-
-def _count_sent_bytes(reports: Sequence[ListedPeer | Tunnel | None]) -> int:
-    """Return how many bytes an end has sent over the course of its reports, or 0 if they don't tell. The last report is
-    left out, because the packets that it adds may still be in flight."""
-    counts = [report.tx_bytes for report in reports[:-1] if report is not None]
-    if not counts:
-        return 0
-    return counts[-1] - counts[0]
 
 
 def _sum_increases(counts: Sequence[int]) -> int:

@@ -403,7 +403,7 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
         if unit and unit["NeedDaemonReload"]:
             yield warning(
                 f"{unit['Id']} has changed since systemd loaded it, and this check uses the loaded version; "
-                "to load the new one: systemctl daemon-reload"
+                "to load the new one: sudo systemctl daemon-reload"
             )
 
     # systemd passes the hosts file to the helper as standard input. The unit's property only says "file", without a

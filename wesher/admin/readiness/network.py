@@ -102,7 +102,11 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
 def check_join(start: PlannedStart) -> CheckOutput:
     """Probe the nodes in --join, and report whether they answer. Without --join, count the saved nodes."""
     if not start.config.join:
-        yield ok(f"no --join: this node {_describe_start_without_join(start)}")
+        count = len(start.known_state.nodes)
+        if count:
+            yield ok(f"no --join: this node tries {count} saved {'node' if count == 1 else 'nodes'}")
+        else:
+            yield ok("no --join: this node waits for others to join it")
         return
 
     cluster_port = start.config.cluster_port
@@ -119,15 +123,6 @@ def check_join(start: PlannedStart) -> CheckOutput:
         else:
             gossip_port = result.choose_gossip_port(contact, cluster_port)
             yield _rate_contact(name, result, gossip_port, wireguard_port, get_port_advice)
-
-
-def _describe_start_without_join(start: PlannedStart) -> str:
-    saved_nodes = start.known_state.nodes
-    if not saved_nodes:
-        return "waits for others to join it"
-    if len(saved_nodes) == 1:
-        return "tries 1 saved node"
-    return f"tries {len(saved_nodes)} saved nodes"
 
 
 def _rate_contact(
@@ -190,67 +185,47 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
 
 def check_backend(start: PlannedStart) -> CheckOutput:
     """Report which WireGuard would be used, the kernel's or wireguard-go. Raises LaunchError if there is none."""
-    # A separate helper can't start wireguard-go itself. If systemd won't either, only a running one can be used.
-    is_separate_helper = Component.HELPER in start.components
-    if is_separate_helper and not _can_service_start_wireguard_go(start):
-        yield from _check_helper_backend(start)
-        return
-
-    if start.options.wireguard == "userspace":
-        yield from _check_wireguard_go(start)
-    else:
-        yield from _check_kernel_backend(start)
-
-
-def _check_kernel_backend(start: PlannedStart) -> CheckOutput:
-    """Report whether the kernel has WireGuard. If it may not, check wireguard-go as the fallback.
-
-    --wireguard=kernel allows no fallback. In that case, raise LaunchError if the kernel is known to lack WireGuard.
-    """
-    is_in_kernel = predict_kernel_wireguard()  # None if there is no way to tell
-    if is_in_kernel:
-        yield ok("in the kernel")
-        return
-    if is_in_kernel is None:
-        yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-
     kind = start.options.wireguard
-    if kind != "kernel":
-        yield from _check_wireguard_go(start)
-    elif is_in_kernel is False:
-        raise make_no_wireguard_error(kind)
 
+    # A separate helper can't start wireguard-go itself. If systemd won't either, only a running one can be used.
+    if Component.HELPER in start.components:
+        with closing(links.open_rtnetlink()) as routing:
+            can_service_start_it = (
+                start.service is not None and links.find_link(routing, start.pinned.interface) is None
+            )
+        if not can_service_start_it:
+            with closing(Preflight(start.pinned)) as preflight:
+                link_kind = preflight.predict_helper_link_kind(kind)
+            if link_kind is None:
+                yield warning(_KERNEL_WIREGUARD_UNKNOWN)
+            elif link_kind == links.TUN:
+                yield _rate_wireguard_go(start, f"wireguard-go, already running on interface {start.pinned.interface}")
+            else:
+                yield ok("in the kernel")
+            return
 
-def _can_service_start_wireguard_go(start: PlannedStart) -> bool:
-    """Return whether a service's start will bring up wireguard-go, should the helper need it."""
-    with closing(links.open_rtnetlink()) as routing:
-        return start.service is not None and links.find_link(routing, start.pinned.interface) is None
+    if kind != "userspace":
+        is_in_kernel = predict_kernel_wireguard()  # None if there is no way to tell
+        if is_in_kernel:
+            yield ok("in the kernel")
+            return
+        if is_in_kernel is None:
+            yield warning(_KERNEL_WIREGUARD_UNKNOWN)
+        if kind == "kernel":  # there is no fallback
+            if is_in_kernel is False:
+                raise make_no_wireguard_error(kind)
+            return
 
-
-def _check_helper_backend(start: PlannedStart) -> CheckOutput:
-    """Report which WireGuard a separate helper would use."""
-    with closing(Preflight(start.pinned)) as preflight:
-        link_kind = preflight.predict_helper_link_kind(start.options.wireguard)
-    if link_kind is None:
-        yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-    elif link_kind == links.TUN:
-        yield from _rate_wireguard_go(start, f"wireguard-go, already running on interface {start.pinned.interface}")
-    else:
-        yield ok("in the kernel")
-
-
-def _check_wireguard_go(start: PlannedStart) -> CheckOutput:
     program = wireguard_go.find_program_without_loading_tun()
     if os.geteuid() != 0 and not start.is_root_assumed:
         wireguard_go.check_uapi_directory(Credentials(os.getuid(), os.getgid()))
-    yield from _rate_wireguard_go(start, f"wireguard-go {wireguard_go.read_version(program)}, in userspace")
+    yield _rate_wireguard_go(start, f"wireguard-go {wireguard_go.read_version(program)}, in userspace")
 
 
-def _rate_wireguard_go(start: PlannedStart, description: str) -> CheckOutput:
+def _rate_wireguard_go(start: PlannedStart, description: str) -> Finding:
     if wireguard_go.is_faulty(start.pinned.interface):
-        yield warning(str(Fault.FAULTY_WIREGUARD_GO()))
-    else:
-        yield ok(description)
+        return warning(str(Fault.FAULTY_WIREGUARD_GO()))
+    return ok(description)
 
 
 def check_wireguard_port(start: PlannedStart) -> CheckOutput:
@@ -367,20 +342,16 @@ def check_routes(start: PlannedStart) -> CheckOutput:
 def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
     """Check that this host will route each accepted subnet to a gateway."""
     for accepted in start.pinned.accept_routes:
-        yield _rate_accepted_subnet(start, accepted.network, accepted.gateways)
-
-
-def _rate_accepted_subnet(start: PlannedStart, network: Network, gateways: Sequence[str]) -> Finding:
-    """Return the finding for a subnet that this node accepts from `gateways`, or from any node if there are none."""
-    if any(network.overlaps(route.network) for route in start.config.routes):
-        return ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
-    if network in start.pinned.inside_parts:
-        return ok(f"{network} is reached directly while this host is attached to it, because of --inside")
-
-    overlap_warnings = find_overlaps(SubnetSettings([network], start.pinned.inside))
-    if overlap_warnings:
-        return warning(str(overlap_warnings[0]))
-    return ok(f"{network} is accepted from {_describe_gateways(gateways)}")
+        network = accepted.network
+        if any(network.overlaps(route.network) for route in start.config.routes):
+            yield ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
+        elif network in start.pinned.inside_parts:
+            yield ok(f"{network} is reached directly while this host is attached to it, because of --inside")
+        elif overlaps := find_overlaps(SubnetSettings([network], start.pinned.inside)):
+            yield warning(str(overlaps[0]))
+        else:
+            gateways = abbreviate_list(accepted.gateways) or "any node that advertises it"
+            yield ok(f"{network} is accepted from {gateways}")
 
 
 def check_access_rules(start: PlannedStart) -> CheckOutput:
@@ -397,29 +368,16 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
     for fault in (*bridge_faults, *find_small_table()):
         yield warning(str(fault))
 
-    yield from _check_names_in_rules(start)
-
-
-def _check_names_in_rules(start: PlannedStart) -> CheckOutput:
-    """Report to which known nodes and guests each rule of --allow applies."""
     node_names = dict.fromkeys([start.pinned.node_name, *start.known_names])
-    knows_other_nodes = len(node_names) > 1
     policy = Policy.of_options(start.options)
     sources: list[Source] = [*map(FromNode, node_names), *(FromGuest(guest.name) for guest in policy.guests)]
-
     for grant, admitted in policy.group_by_grant(sources):
-        text = str(grant)
-        matching_names = [escape_name(source.name) for source in admitted]
-        if matching_names:
-            yield ok(f"{text} applies to {abbreviate_list(matching_names)}")
-        elif knows_other_nodes:
-            yield warning(f"{text} matches no known node")
+        if admitted:
+            yield ok(f"{grant} applies to {abbreviate_list([escape_name(source.name) for source in admitted])}")
+        elif len(node_names) > 1:
+            yield warning(f"{grant} matches no known node")
         else:
-            yield ok(f"{text} is not checked, because this node knows no others yet")
-
-
-def _describe_gateways(names: Sequence[str]) -> str:
-    return abbreviate_list(names) if names else "any node that advertises it"
+            yield ok(f"{grant} is not checked, because this node knows no others yet")
 
 
 def _passes_health_check(route: Route) -> bool:
@@ -447,39 +405,24 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     interface = start.pinned.interface
     can_read_rules = os.geteuid() == 0
 
-    unforwarded = [network for network in networks if not _is_forwarded(network, can_read_rules=can_read_rules)]
+    unforwarded = []
+    for network in networks:
+        if not is_forwarding(network.version) or (can_read_rules and not has_rule_for(network)):
+            unforwarded.append(network)
+
     if unforwarded:
+        subnets_by_default: set[Network] = set()  # what the command sets up without options
+        for overlay in read_overlays():
+            if overlay.interface == interface:
+                subnets_by_default.update(overlay.subnets)
         command = "sudo wesher gateway"
-        subnets_by_default = _read_configured_subnets(interface)  # what the command sets up without options
-        needs_options = any(network not in subnets_by_default for network in unforwarded)
-        if needs_options:
+        if not subnets_by_default.issuperset(unforwarded):
             command += f" --interface {interface} --routes {_format_subnets(networks)}"
         yield warning(f"packets from the mesh to {_format_subnets(unforwarded)} are not forwarded; run: {command}")
-    elif can_read_rules:
-        yield from _check_forwarding_obstacles(Overlay(interface, start.pinned.overlay_net, networks))
-
-
-def _check_forwarding_obstacles(overlay: Overlay) -> CheckOutput:
-    """Warn of links, sysctls and other programs' firewalls that keep forwarded packets from the overlay's subnets."""
-    plan = Forwarding([overlay])
-    _, warnings = judge(plan, read_plan_exits(plan))
-    yield from map(warning, warnings)
-
-
-def _is_forwarded(network: Network, *, can_read_rules: bool) -> bool:
-    """Return whether the kernel forwards packets, and, as far as this user can tell, has a rule for `network`."""
-    if not is_forwarding(network.version):
-        return False
-    return not can_read_rules or has_rule_for(network)
-
-
-def _read_configured_subnets(interface: str) -> set[Network]:
-    """Return the subnets that `wesher gateway` would set up for `interface` without being given any options."""
-    subnets: set[Network] = set()
-    for overlay in read_overlays():
-        if overlay.interface == interface:
-            subnets.update(overlay.subnets)
-    return subnets
+    elif can_read_rules:  # links, sysctls and other programs' firewalls may still be in the way
+        plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
+        _, warnings = judge(plan, read_plan_exits(plan))
+        yield from map(warning, warnings)
 
 
 def check_ingress(start: PlannedStart) -> CheckOutput:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Network
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet
@@ -86,6 +85,11 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         exit_filter = read_exit_filter() or ExitFilter()  # `apply` replaces a damaged one
     public_addresses = [address for address in read_other_addresses(tunnels=()) if not is_private(address)]
 
+    # The host would refuse a node whose overlay address lies in a network that it is attached to. Guess those.
+    networks = []
+    for source in find_default_route_sources():
+        networks += [ip_network((source.packed, length), strict=False) for length in _LOCAL_NETMASKS[source.version]]
+
     ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable
         ingress = read_configured_ingress(settings, request.net)
@@ -102,7 +106,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         is_member=has_joined,
         settings=tuple((variable, value) for variable, value in settings.variables.items() if variable in BY_VARIABLE),
         from_file=tuple(variables_from_file),
-        networks=_guess_attached_networks(),
+        networks=tuple(networks),
         guests=guest_facts.guests,
         guest_interface=guest_facts.interface,
         retired=guest_facts.retired,
@@ -133,7 +137,14 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
     net = in_force.parse("overlay-net")
 
     members = daemon.get(MemberList).members if request.with_members else ()
-    other_members = [member for member in members if member.name.raw != name]
+    peers = {peer.name: peer for peer in status.peers}
+    other_members = [
+        _describe_member(member, peers.get(member.name), owners, net) for member in members if member.name.raw != name
+    ]
+    routes = [Route(subnet=route.subnet, is_healthy=route.failing_for_s is None) for route in status.routes]
+    applicants = [
+        Applicant(name=node.name, public_key=node.public_key, gossip_key=node.gossip_key) for node in status.waiting
+    ]
 
     return Running(
         net=net,
@@ -147,32 +158,16 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
         address=status.node.overlay_addr,
         is_hidden=status.node.hidden,
         is_approved=bool(status.node.approved),
-        members=_describe_members(other_members, status, owners, net),
-        routes=_describe_routes(status),
-        applicants=_describe_applicants(status),
+        members=tuple(other_members),
+        routes=tuple(routes),
+        applicants=tuple(applicants),
         statements=daemon.get(StatementSet).statements if owners and request.with_statements else (),
     )
 
 
-def _describe_routes(status: NodeStatus) -> tuple[Route, ...]:
-    return tuple(Route(subnet=route.subnet, is_healthy=route.failing_for_s is None) for route in status.routes)
-
-
-def _describe_applicants(status: NodeStatus) -> tuple[Applicant, ...]:
-    return tuple(
-        Applicant(name=node.name, public_key=node.public_key, gossip_key=node.gossip_key) for node in status.waiting
-    )
-
-
-def _describe_members(
-    members: Iterable[ListedMember], status: NodeStatus, owners: tuple[bytes, ...], net: Network
-) -> tuple[Member, ...]:
-    peers = {peer.name: peer for peer in status.peers}
-    return tuple(_describe_member(member, peers.get(member.name), owners, net) for member in members)
-
-
 def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tuple[bytes, ...], net: Network) -> Member:
     """Return what the agent knows about another node, with the path to it if it is also a `peer`."""
+    signers = (owner for owner in owners if is_signed_by(owner, net, member))  # directly, or with a token
     return Member(
         name=member.name,
         state=member.state,
@@ -181,7 +176,7 @@ def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tupl
         version=member.version,
         token=member.token,
         token_key=read_token_key(member) or None,
-        signer=_find_signer(member, owners, net),
+        signer=next(signers, None),
         subnets=member.subnets,
         is_hidden=member.is_hidden if member.gossip_addr else None,  # unknown without a gossip address
         path=peer.path if peer else None,
@@ -190,27 +185,5 @@ def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tupl
     )
 
 
-def _find_signer(member: ListedMember, owners: tuple[bytes, ...], net: Network) -> bytes | None:
-    """Return the first of the `owners` who has admitted the member, directly or with a token."""
-    for owner in owners:
-        if is_signed_by(owner, net, member):
-            return owner
-    return None
-
-
 def _parse_optional_key(text: str | None) -> bytes | None:
     return parse_public_key(text) if text else None
-
-
-def _guess_attached_networks() -> tuple[Network, ...]:
-    """Return the networks that this host is probably attached to, judging by the addresses of its default routes."""
-    networks: list[Network] = []
-    for source in find_default_route_sources():
-        networks += _guess_local_networks(source)
-    return tuple(networks)
-
-
-def _guess_local_networks(address: Address) -> set[Network]:
-    """Return the networks that a host with this underlay address is probably attached to. It would refuse a node whose
-    overlay address lies there."""
-    return {ip_network((address.packed, length), strict=False) for length in _LOCAL_NETMASKS[address.version]}

@@ -85,19 +85,14 @@ def find_regression(before: Observation, after: Observation) -> str:
     # are leftovers, such as those of a laptop that has fallen asleep.
     connected_clients = [client for client in before.routes if client not in before.stranded]
     for client in connected_clients:
-        if _is_cut_off(client, before, after):
+        has_lost_route = after.routes.get(client) != before.routes[client]
+        has_lost_subnet = client in before.advertised and client not in after.advertised
+        if has_lost_route or has_lost_subnet or client in after.stranded:
             peer_name = before.carriers.get(client)
             if peer_name is None:
                 return f"{client} is cut off"
             return f"{client}, through the tunnel to {peer_name}, is cut off"
     return ""
-
-
-def _is_cut_off(client: Client, before: Observation, after: Observation) -> bool:
-    """Return whether a client has lost its route or its tunnel, or the subnet to which it was connected."""
-    if after.routes.get(client) != before.routes[client] or client in after.stranded:
-        return True
-    return client in before.advertised and client not in after.advertised
 
 
 def list_new_faults(before: Observation, after: Observation) -> list[Fault]:
@@ -120,13 +115,28 @@ def observe(
     guest_nets    problems with these subnets are left out, because adding or removing a guest must work even while the
                   node that serves the guests is down
     """
-    routes = _find_routes(clients)
+    routes = {}
+    for client in clients:
+        source = find_route(client)
+        if source is not None:
+            routes[client] = source
+
     try:
         status = daemon.get(NodeStatus)
-        peers_by_client = _find_carriers(status, routes)  # whose tunnels each client in the mesh may come through
+        mesh_clients = [client for client, source in routes.items() if source == status.node.overlay_addr]
+        peers_by_client = {client: list_carriers(status, client.address) for client in mesh_clients}
+
+        # Test a few peers that are likely to answer, and all those that may carry a client's packets.
+        tested_peers = {peer.name: peer for peer in choose_witnesses(status, _MAX_SAMPLED_PEERS)}
+        for carriers in peers_by_client.values():
+            tested_peers |= {peer.name: peer for peer in carriers}
+
         has_moved = before is not None and before.gossip_addr != status.node.gossip_addr
-        peers_to_test = _choose_peers_to_test(status, peers_by_client)
-        working_peers = _find_working_tunnels(daemon, peers_to_test, mtu, has_moved=has_moved)
+        working_peers = {}
+        for name, proof in prove_tunnels(tested_peers.values(), daemon).items():
+            peer = tested_peers[name]
+            if proof.works and _carries(peer, mtu) and (not has_moved or _calls_back(daemon, peer)):
+                working_peers[name] = peer
     except UserError:  # the agent doesn't answer, so only the routes are known
         return Observation(routes=routes)
 
@@ -134,9 +144,9 @@ def observe(
     clients_of_own_subnets = []
     carrier_names = {}
     for client, peers in peers_by_client.items():
-        if not _has_working_tunnel(peers, working_peers):
+        if not any(peer.name in working_peers for peer in peers):
             clients_without_tunnel.append(client)
-        if _is_in_own_subnet(status, client.local):
+        if any(client.local in route.subnet for route in status.routes):
             clients_of_own_subnets.append(client)
         if peers:
             carrier_names[client] = peers[0].name  # for messages, which name only one peer
@@ -152,54 +162,6 @@ def observe(
         problems=_list_problems(status, ignored_subnets={str(net) for net in guest_nets}),
         gossip_addr=status.node.gossip_addr,
     )
-
-
-def _find_routes(clients: Iterable[Client]) -> dict[Client, Address]:
-    """Return the source address of the route to each client that has one."""
-    routes = {}
-    for client in clients:
-        source = find_route(client)
-        if source is not None:
-            routes[client] = source
-    return routes
-
-
-def _find_carriers(status: NodeStatus, routes: Mapping[Client, Address]) -> dict[Client, list[ListedPeer]]:
-    """Map each client that is routed through the mesh to the peers whose tunnels may carry its packets."""
-    mesh_clients = [client for client, source in routes.items() if source == status.node.overlay_addr]
-    return {client: list_carriers(status, client.address) for client in mesh_clients}
-
-
-def _choose_peers_to_test(status: NodeStatus, carriers: Mapping[Client, list[ListedPeer]]) -> list[ListedPeer]:
-    """Return a few peers that are likely to answer, and all those that may carry a client's packets."""
-    peers = choose_witnesses(status, _MAX_SAMPLED_PEERS)
-    for client_carriers in carriers.values():
-        peers += client_carriers
-    return peers
-
-
-def _find_working_tunnels(
-    daemon: Daemon, peers: Iterable[ListedPeer], mtu: int, *, has_moved: bool
-) -> dict[Name, ListedPeer]:
-    """Test the tunnels to `peers`, and return those that work by the standard of `observe`. Raises UserError if the
-    agent doesn't answer."""
-    by_name = {peer.name: peer for peer in peers}
-    working = {}
-    for name, proof in prove_tunnels(by_name.values(), daemon).items():
-        if proof.works and _carries(by_name[name], mtu):
-            working[name] = by_name[name]
-
-    if has_moved:
-        return {name: peer for name, peer in working.items() if _calls_back(daemon, peer)}
-    return working
-
-
-def _has_working_tunnel(peers: Iterable[ListedPeer], working_names: Collection[Name]) -> bool:
-    return any(peer.name in working_names for peer in peers)
-
-
-def _is_in_own_subnet(status: NodeStatus, address: Address) -> bool:
-    return any(address in route.subnet for route in status.routes)
 
 
 def _list_problems(status: NodeStatus, ignored_subnets: Collection[str]) -> dict[Fault, str]:

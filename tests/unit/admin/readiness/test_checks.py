@@ -190,7 +190,7 @@ def test_a_port_in_use_is_an_error_unless_wesher_runs(get_findings, directory, k
 
 @pytest.mark.parametrize(("stored", "expected"), [(0, "error"), (2, "ok")])
 def test_a_port_that_systemd_keeps_during_a_restart_is_no_error(get_findings, monkeypatch, stored, expected):
-    service = Service([], {}, {"NFileDescriptorStore": stored}, None)
+    service = Service([], {}, {"Id": "own.service", "NeedDaemonReload": False, "NFileDescriptorStore": stored}, None)
     monkeypatch.setattr("wesher.cli.troubleshooting.check.run_checks", lambda options, _: run_checks(options, service))
     with socket.create_server(("127.0.0.1", 0)) as kept:
         options = ("--bind-addr", "127.0.0.1", "--cluster-port", str(kept.getsockname()[1]))

@@ -52,7 +52,7 @@ def test_a_damaged_state_is_an_error_without_a_key_and_a_warning_with_one(get_fi
         True,
         True,
     )
-    save(directory, render_state(OWN_STATE).replace(b'"Wesher": {', b'"Wesher": {"Later": 1,'))
+    save(directory, render_state(OWN_STATE).replace(b'"Version": 1', b'"Version": 99'))
     assert [level for level, _ in get_findings("state file")] == ["warning", "ok"]
     save(directory, render_state(OWN_STATE)[:150])
     assert [level for level, _ in get_findings("state file")] == ["warning", "ok"]

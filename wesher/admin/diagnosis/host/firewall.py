@@ -48,14 +48,9 @@ def find_closed_firewall(gossip: int, wireguard: int, *, is_ipv6: bool) -> Diagn
         return None
 
     advice = explain_opening_ports(gossip, wireguard, lambda: is_ipv6)
-    return Fault.FIREWALL_CLOSED(ports=_join_with_and(closed_ports), open_ports=advice)
-
-
-def _join_with_and(texts: list[str]) -> str:
-    """Join one or more texts, as in "a, b and c"."""
-    if len(texts) == 1:
-        return texts[0]
-    return ", ".join(texts[:-1]) + " and " + texts[-1]
+    *other_ports, last_port = closed_ports
+    ports = f"{', '.join(other_ports)} and {last_port}" if other_ports else last_port
+    return Fault.FIREWALL_CLOSED(ports=ports, open_ports=advice)
 
 
 def find_closed_guest_port(port: int) -> Iterator[str]:
@@ -121,47 +116,27 @@ def _suggest_commands(gossip: int | None, wireguard: int, is_ipv6: Callable[[], 
     """Return a command line that opens the ports in this host's firewall, or "" if we know of none. `gossip` is None
     for guests, who only need the `wireguard` port. `is_ipv6` is only called if the IP version matters."""
     if os.path.exists(_FIREWALLD):
-        return _format_firewalld_commands(gossip, wireguard)
+        gossip_options = f"--add-port={gossip}/tcp --add-port={gossip}/udp " if gossip else ""
+        return f"sudo firewall-cmd --permanent {gossip_options}--add-port={wireguard}/udp && sudo firewall-cmd --reload"
     if _is_ufw_enabled():
-        return _format_ufw_commands(gossip, wireguard)
+        gossip_command = f"sudo ufw allow {gossip} && " if gossip else ""
+        return f"{gossip_command}sudo ufw allow {wireguard}/udp"
 
     has_iptables = bool(find_program("iptables"))
     chains = _find_input_chains()
     if chains is None and glob.glob(_ENABLED_NFTABLES):
         return ""  # nftables is in use, but only root can see what its chains are called
 
-    nft_chains = _select_nft_chains(chains or [], is_ipv6, has_iptables=has_iptables)
+    # nft has to open the chains that filter the nodes' IP version, unless iptables manages them.
+    nft_chains = [chain for chain in chains or () if not has_iptables or chain not in _CHAINS_OF_IPTABLES]
+    if any(family != "inet" for family, _ in nft_chains):
+        own_family = "ip6" if is_ipv6() else "ip"
+        nft_chains = [(family, name) for family, name in nft_chains if family in ("inet", own_family)]
     if nft_chains:
         return _format_nft_commands(nft_chains, gossip, wireguard)
     if has_iptables:
         return _format_iptables_commands(gossip, wireguard, is_ipv6=is_ipv6())
     return ""
-
-
-def _select_nft_chains(
-    chains: list[tuple[str, str]], is_ipv6: Callable[[], bool], *, has_iptables: bool
-) -> list[tuple[str, str]]:
-    """Return those of the input `chains` that filter the nodes' IP version, and that iptables doesn't manage."""
-    if has_iptables:
-        chains = [chain for chain in chains if chain not in _CHAINS_OF_IPTABLES]
-    if all(family == "inet" for family, _ in chains):
-        return chains  # these filter both versions
-
-    own_family = "ip6" if is_ipv6() else "ip"
-    return [(family, name) for family, name in chains if family in ("inet", own_family)]
-
-
-def _format_firewalld_commands(gossip: int | None, wireguard: int) -> str:
-    options = f"--add-port={wireguard}/udp"
-    if gossip:
-        options = f"--add-port={gossip}/tcp --add-port={gossip}/udp {options}"
-    return f"sudo firewall-cmd --permanent {options} && sudo firewall-cmd --reload"
-
-
-def _format_ufw_commands(gossip: int | None, wireguard: int) -> str:
-    if gossip:
-        return f"sudo ufw allow {gossip} && sudo ufw allow {wireguard}/udp"
-    return f"sudo ufw allow {wireguard}/udp"
 
 
 def _format_nft_commands(chains: list[tuple[str, str]], gossip: int | None, wireguard: int) -> str:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Iterator
 from typing import Final
 
+from wesher.admin.diagnosis.host.listeners import list_listeners
 from wesher.common.host.files import read_text
 from wesher.common.wording.faults import Diagnosis, Fault
 
@@ -30,10 +30,5 @@ def is_in_swarm() -> bool:
 
 def find_swarm_conflict(cluster_port: int) -> Iterator[Diagnosis]:
     """Yield the fault for a host in a swarm, unless the agent is bound to one address, which leaves Swarm the rest."""
-    if cluster_port == _SWARM_PORT and _is_bound_to_all_addresses(cluster_port):
+    if cluster_port == _SWARM_PORT and any(address.is_unspecified for address in list_listeners("tcp", cluster_port)):
         yield Fault.SWARM_PORT_TAKEN(port=cluster_port)
-
-
-def _is_bound_to_all_addresses(port: int) -> bool:
-    sockets = read_text("/proc/net/tcp") + read_text("/proc/net/tcp6")
-    return re.search(rf"(?m)^ *\d+: 0+:{port:04X} ", sockets) is not None
