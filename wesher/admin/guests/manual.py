@@ -134,7 +134,6 @@ def add(wanted: NewGuest, daemon: Daemon, draw: Callable[[str], str]) -> Added:
             has_exit=guest.has_exit,
         ).format()
         picture = draw(configuration)
-        hints = [*_list_next_steps(guest, link, port), *_describe_rights(guest, mesh_networks)]
         unrouted_warnings = list(_warn_of_unrouted(wanted.reach, mesh_networks))
 
         new_text = add_guest(text, guest)
@@ -142,6 +141,7 @@ def add(wanted: NewGuest, daemon: Daemon, draw: Callable[[str], str]) -> Added:
             warnings = guest_link.serve(old_text, new_text)
             if guest.names:
                 guest_link.await_name_server(link.address.ip, ", so nothing was changed")
+            hints = [*_list_next_steps(guest, link, port), *_describe_rights(guest, mesh_networks)]
         except UserError:
             guest_link.roll_back(old_text, new_text)  # nobody would ever see the private key
             raise
