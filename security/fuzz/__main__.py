@@ -11,6 +11,11 @@ from security.fuzz.targets import TARGETS
 DEFAULTS = ("-max_len=8192", "-timeout=25", "-print_final_stats=1")
 """Options that apply if the user gives no others. An input usually takes a few milliseconds, and never a second."""
 
+INSTRUMENTED = (
+    *("wesher.common", "wesher.agent.mesh", "wesher.agent.swim", "privhelper"),
+    *("wesher.admin.control", "wesher.gateway", "wesher.owner.local", "wesher.owner.signing"),
+)
+
 
 def main() -> None:
     """Fuzz one target: `TARGET [libFuzzer options] [corpus directories | files]`."""
@@ -24,7 +29,7 @@ def main() -> None:
     if name != "lzw":
         importlib.import_module("wesher.common.wire.lzw")  # if instrumented, its loops would take most of the time
     # Instrument only the code under test. Otherwise coverage of the standard library would count as progress.
-    with atheris.instrument_imports(include=["wesher.common", "wesher.agent.mesh", "wesher.agent.swim", "privhelper"]):
+    with atheris.instrument_imports(include=list(INSTRUMENTED)):
         check = importlib.import_module(TARGETS[name]).check
     given = {option.partition("=")[0] for option in sys.argv}
     sys.argv += [option for option in DEFAULTS if option.partition("=")[0] not in given]

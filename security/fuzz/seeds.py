@@ -19,6 +19,7 @@ from random import Random
 from typing import Any
 
 from privhelper.protocol import Event, Op, Peer, Topic, encode_reply
+from security.fuzz import text_seeds
 from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stream
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
@@ -86,6 +87,13 @@ def main() -> None:
         ("uapi", _answers()),
         ("dns_query", _dns_queries()),
         ("relay", _relayed()),
+        ("dns_response", text_seeds.list_dns_responses()),
+        ("mesh_file", text_seeds.list_mesh_files()),
+        ("settings_file", text_seeds.list_settings_files()),
+        ("invitation", text_seeds.list_tokens()),
+        ("json_messages", text_seeds.list_json_messages()),
+        ("guests_file", text_seeds.list_guests_files()),
+        ("small_texts", text_seeds.list_small_texts()),
     ):
         if target not in (sys.argv[1:] or TARGETS):
             continue

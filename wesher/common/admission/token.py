@@ -228,9 +228,9 @@ def _parse_grant(prefix: Any, seed: object, signature: object, range_and_expiry:
     )
 
 
-def _parse_contact(name: Any, address: object, port: object = None) -> TokenContact:
+def _parse_contact(name: object, address: object, port: object = None) -> TokenContact:
     number = 0 if port is None else parse_port(str(port))
-    return TokenContact(parse_node_name(name), _parse_address(str(address)), number)
+    return TokenContact(_parse_text(name, parse_node_name), _parse_address(str(address)), number)
 
 
 def _parse_invited_name(text: str) -> str:

@@ -119,6 +119,7 @@ def test_a_token_of_a_newer_version_is_refused():
             for owners in (7, "text", [b"short"], ["text" * 8], [KEY, KEY], [bytes([n] * 32) for n in range(5)])
         ),
         *((6, contacts) for contacts in (7, [], [["web1"]], [["web 1", "192.0.2.1"]], [["web1", "name"]])),
+        *((6, [[name, "192.0.2.1"]]) for name in (7, b"web1")),
         (6, [["web1", "fe80::1%\nWESHER_SANDBOX=off"]]),  # the address becomes a line of a file with settings
         *((7, net) for net in ("10.0.0.0/33", None)),
         *((port, number) for port in (8, 9) for number in (0, "x", 65536)),

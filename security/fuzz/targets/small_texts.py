@@ -1,0 +1,37 @@
+"""Give one text to each parser that is too small for a target of its own: those of keys, of the owner's record, of the
+resolver's and ssh's configuration, and of the host's firewall. Promises:
+
+- The parsers of keys raise only ValueError, and the others nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from ipaddress import ip_network
+
+from privhelper.resolvers import parse_resolv_conf
+from wesher.common.admission.encoding import parse_node_keys, parse_signature
+from wesher.common.admission.fingerprint import read_fingerprint
+from wesher.common.dns.files import parse_hosts
+from wesher.common.firewalls.foreign_rules import parse_nft
+from wesher.common.mesh_file.inventory import OwnerEntry
+from wesher.launcher.keys import _decode_text, _parse_private_key
+from wesher.owner.remote.connection import _parse_proxy_command, _parse_proxy_jump
+from wesher.owner.signing.record import parse_record
+
+
+def check(data: bytes) -> None:
+    text = _decode_text(data)
+    for parse in (OwnerEntry.parse, parse_node_keys, parse_signature):
+        with suppress(ValueError):
+            parse(text)
+    with suppress(ValueError):
+        assert len(_parse_private_key(data)) == 32
+
+    read_fingerprint(text)
+    parse_record(text, ip_network("10.70.0.0/16"))
+    parse_resolv_conf(text)
+    parse_hosts(text, "wgoverlay")
+    _parse_proxy_jump(text)
+    _parse_proxy_command(text)
+    parse_nft(text)
