@@ -44,6 +44,7 @@ MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
 MAX_ACCESS_RULES: Final = 256  # on one node; a packet is compared with each, until one admits it
 MAX_PORT_RANGES: Final = 256  # in one rule
 MAX_ACCESS_CHARS: Final = 120 << 10  # Linux passes at most 128 KiB in one variable or argument
+_MAX_PLAIN_CHARS: Final = 10 << 20  # with the names written out in each rule, as the helper holds them
 _MAX_SEPARATE_RULES: Final = 16  # beyond that, rules that differ only in their names are combined
 
 _NEXT_TARGET: Final = "//"
@@ -571,12 +572,18 @@ def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
     # Leave a few rules apart. All the names in a rule share one nftables set, which is empty for a moment when it
     # changes. In a combined rule, a change for one name would thus briefly lock out the others too. Also leave rules
     # apart that share a long list of names, which they could no longer do.
-    if len(rules) > _MAX_SEPARATE_RULES and _count_plain_chars(rules) <= MAX_ACCESS_CHARS:
+    plain_chars = _count_plain_chars(rules)
+    if len(rules) > _MAX_SEPARATE_RULES and plain_chars <= MAX_ACCESS_CHARS:
         rules = _combine_rules(rules)
 
     if len(rules) > MAX_ACCESS_RULES:
         raise ValueError(
             f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}, and join ports with +"
+        )
+    if plain_chars > _MAX_PLAIN_CHARS:
+        raise ValueError(
+            f"the rules are too long; one by one, they can take {_MAX_PLAIN_CHARS >> 20} MiB, so use patterns such as "
+            "web*"
         )
     return rules
 

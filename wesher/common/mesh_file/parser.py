@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, lru_cache, partial
 from ipaddress import IPv4Address
-from itertools import product
+from itertools import chain, product
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
@@ -34,9 +34,8 @@ from wesher.common.config.changes import (
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
     Option,
-    check_subnets,
 )
-from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.patterns import NameIndex, PatternIndex
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.guests import GUEST_KEYS, SERVING_KEYS, Locate
 from wesher.common.mesh_file.inventory import (
@@ -48,7 +47,6 @@ from wesher.common.mesh_file.inventory import (
     suggest,
     take_inventory,
 )
-from wesher.common.mesh_file.names import SortedNames
 from wesher.common.mesh_file.rules import RuleReader, fit_rules
 from wesher.common.mesh_file.syntax import NEWER_WESHER, locating, parse_toml
 from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
@@ -75,7 +73,6 @@ _REFUSALS: Final = {
 
 _ASSERTIONS: Final = ("must-allow", "must-deny")
 _RELAY_VARIABLES: Final = ("WESHER_NO_RELAY", "WESHER_BIND_ADDR", "WESHER_BIND_IFACE")
-_COMBINED_SETTINGS: Final = ("allow", "routes", "accept-routes", "inside", "forward-from")
 _OTHER_KEYS: Final = (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members", "public-ports", "public-addresses")
 
 _EVERYBODY: Final = ("any", "all", "anyone", "everyone", "everybody")  # as other firewalls and people say it
@@ -204,12 +201,12 @@ class MeshFile:
         """Given a value of `allow`, return the value of `guests` that goes with it, and the nodes that serve those."""
         addresses = self.inventory.guest_addresses
         texts = {guest.name: str(guest) for guest in addresses}
-        guest_names = SortedNames(texts)
+        guest_names = NameIndex(texts)
 
         @cache  # most nodes share their rules with others
         def admit(allow: str) -> tuple[str, set[str]]:
             name_lists = {grant.names for grant in Policy.parse(allow).grants}
-            names = sorted(set(guest_names.select(set().union(*name_lists))))
+            names = sorted(set().union(*map(guest_names.select, name_lists)))
             return ",".join(texts[name] for name in names), {self.inventory.guests[name].via for name in names}
 
         return admit
@@ -254,8 +251,8 @@ class MeshFile:
         """Yield a warning for each section or name that probably isn't what was meant, given the `names` that the mesh
         knows."""
         node_names = [*self.inventory.nodes, *names]
-        nodes = SortedNames(node_names)
-        devices = SortedNames([*node_names, *self.inventory.guests])
+        nodes = NameIndex(node_names)
+        devices = NameIndex([*node_names, *self.inventory.guests])
         suggest_node = _make_suggester(node_names)
 
         for section in self.sections:
@@ -282,7 +279,7 @@ class MeshFile:
         """
         guest_names = {*self.inventory.guests, *former_guests}
         node_names = [*self.inventory.nodes, *names]  # some may be patterns
-        narrower = SortedNames(node_names)
+        narrower = NameIndex(node_names)
         broader = PatternIndex([(node_names, True)])
         suggest_node = _make_suggester(node_names)
 
@@ -356,31 +353,23 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
     for via, served in inventory.guest_nets.items():
         with locate(via, "guest-net"):
             _check_guest_net(file, served.net)
-    _check_combined_settings(file, locate)
+    _check_combined_rules(file, locate)
     if check_assertions:
         _check_assertions(file, locate)
     return file
 
 
-def _check_combined_settings(file: MeshFile, locate: Locate) -> None:
-    """Raise ValueError if the lists of several sections, with what follows from the guests, are more than a node takes,
-    or don't go together. The error gets the line of the last section that adds to the list."""
-    net = file.inventory.net
-    for pattern in file.patterns:
-        written = file.select_written(pattern)
-        last_titles = {name: section.title for section in file.select_sections(pattern) for name in section.values}
-
-        for name in _COMBINED_SETTINGS:  # the rules come first, because they decide about the guests
-            settings = file.select(pattern) if name in ROUTE_SETTINGS else written
-            if not settings.get_explicit(name):
-                continue
-            with locate(last_titles.get(name, pattern), name):
+def _check_combined_rules(file: MeshFile, locate: Locate) -> None:
+    """Raise ValueError if a section's rules, together with those of other sections, are too many for a node."""
+    for section in file.sections:
+        if "allow" not in section.values:
+            continue
+        with locate(section.title, "allow"):
+            for pattern in section.patterns:
                 try:
-                    settings.parse(name)
+                    file.select_written(pattern).parse("allow")
                 except ValueError as error:
-                    raise ValueError(f"{name}, with all that applies to {pattern}: {error}") from None
-                if net is not None and name in ROUTE_SETTINGS:
-                    check_subnets(name, settings.list_subnets(name), net)
+                    raise ValueError(f"allow, with all sections for {pattern}: {error}") from None
 
 
 def _check_guest_net(file: MeshFile, net: Network) -> None:
@@ -548,7 +537,7 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
     for section in file.sections:
         if "allow" in section.values or "routes" in section.values:
             patterns += section.patterns
-    patterns_with_rules = SortedNames(patterns)
+    patterns_with_rules = NameIndex(patterns)
 
     list_wrong_sources = cache(_list_wrong_sources)  # most nodes share their policy with others
     for section in file.sections:
@@ -572,8 +561,8 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
 
 def _list_wrong_sources(policy: Policy, assertion: Grant, *, is_must_allow: bool) -> list[str]:
     """Return the names and patterns for which the `policy` breaks a must-allow or a must-deny."""
-    name_lists = {grant.names for grant in policy.grants}
-    sources = _narrow(assertion.names, SortedNames(set().union(*name_lists)))
+    name_lists = dict.fromkeys(grant.names for grant in policy.grants)
+    sources = _narrow(assertion.names, NameIndex(chain.from_iterable(name_lists)))
     if is_must_allow:
         return [source for source in sources if not policy.allows(policy.interpret(source), assertion.target)]
     return [source for source in sources if policy.allows_any(policy.interpret(source), assertion.target)]
@@ -605,7 +594,7 @@ def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> 
         raise ValueError(f"the assertion fails: {destination} is not within one of the routes of {node}")
 
 
-def _narrow(patterns: Sequence[str], candidates: SortedNames) -> list[str]:
+def _narrow(patterns: Sequence[str], candidates: NameIndex) -> list[str]:
     """Return the `candidates` that lie within `patterns`, and then the `patterns` themselves, all in lower case.
 
     Trying these is as good as trying every name that `patterns` match. Suppose that an assertion is for db*, and the
@@ -618,4 +607,4 @@ def _narrow(patterns: Sequence[str], candidates: SortedNames) -> list[str]:
     No pattern can overlap db* only partly. A * only comes at the end, so of two patterns that share a name, one
     contains the other.
     """
-    return list(dict.fromkeys([*candidates.select(patterns), *map(str.lower, patterns)]))
+    return list(dict.fromkeys(pattern.lower() for pattern in (*candidates.select(patterns), *patterns)))

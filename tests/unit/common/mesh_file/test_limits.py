@@ -83,33 +83,23 @@ def test_the_short_form_of_rules_means_the_same(texts: list[str]) -> None:
     assert digest_policy(Policy.parse(short_form)) == digest_policy(Policy(rules))
 
 
-def list_nets(numbers: range) -> list[str]:
-    return [f"192.168.{number}.0/24" for number in numbers]
-
-
 @pytest.mark.parametrize(
     ("text", "error"),
     [
         (
             write_section("*", allow=["x:999"]) + write_section("db1", allow=[f"a:{port}" for port in range(1, 257)]),
-            "line 6: allow, with all that applies to db1: 257 different rules are too many; list at most 256",
+            "line 6: allow, with all sections for db1: 257 different rules are too many; list at most 256",
         ),
-        (
-            write_section("gw*", routes=list_nets(range(5))) + write_section("gw1", routes=list_nets(range(5, 9))),
-            "line 6: routes, with all that applies to gw1: 9 subnets are too many",
-        ),
-        (write_guests(["anna"]) + write_section("hub*", routes=list_nets(range(8))), "9 subnets are too many"),
-        (
-            write_section("*", accept_routes=list_nets(range(16))) + write_guests(["anna"]),
-            "accept-routes, with all that applies to \\*: 17 subnets",
-        ),
-        (write_section("gw*", routes=["192.168.0.0/16"]) + write_section("gw1", routes=list_nets(range(1))), "overlap"),
-        (write_section("gw1", routes=["10.0.0.0/8"]), "contains the overlay net"),
         (write_section("db1", allow=["+".join(name_staff(5000))]), "the rules are too long; they can take 120 KiB"),
+        (
+            write_section("@a", members=name_staff(4000))
+            + write_section("gw1", allow=[f"@a:192.168.7.{number}" for number in range(200)]),
+            "one by one, they can take 10 MiB",
+        ),
     ],
-    ids=range(7),
+    ids=range(3),
 )
-def test_what_a_node_would_refuse_is_a_mistake_in_the_file(text: str, error: str) -> None:
+def test_rules_beyond_a_limit_are_a_mistake_in_the_file(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=error):
         parse_mesh_file((HEAD + text).encode())
 
