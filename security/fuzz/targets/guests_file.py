@@ -10,7 +10,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from wesher.gateway.guests import Guest, add_guest, read_claim, read_guests, read_link, read_port, remove_guest
+from wesher.gateway.guests import Guest, add_guest, read_claim, read_guests, read_link, read_port, remove_peers
 
 GUEST: Final = Guest("tablet", "A" * 43 + "=", IPv4Address("172.31.87.3"), (IPv4Network("10.0.0.0/8"),))
 
@@ -27,4 +27,5 @@ def check(data: bytes) -> None:
 
     extended = add_guest(text, GUEST)
     assert read_guests(extended) == [*guests, GUEST]
-    assert read_guests(remove_guest(extended, GUEST.name)) == [guest for guest in guests if guest.name != GUEST.name]
+    others = [guest for guest in guests if guest.public_key != GUEST.public_key]
+    assert read_guests(remove_peers(extended, [GUEST.public_key])) == others
