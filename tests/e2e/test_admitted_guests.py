@@ -51,8 +51,8 @@ def make_private_key(name: str) -> bytes:
     return name.encode().center(32)
 
 
-def write_file(guests: Sequence[str]) -> MeshFile:
-    """All guests but Bob's are named one by one in a group. web1 has no rules."""
+def write_file(guests: Sequence[str], shared_rules: Sequence[str] = ()) -> MeshFile:
+    """All guests but Bob's are named one by one in a group. web1 has no rules, and the others get `shared_rules`."""
     text = f"""
         owners = ["ssh-ed25519 {OWNER.option}"]
         overlay-net = "{OWNER.net}"
@@ -70,6 +70,8 @@ def write_file(guests: Sequence[str]) -> MeshFile:
         routes = "{OFFICE}"
         allow = ["@staff:22", "@staff+ci*:{NAS}:443", "@staff+hub1:8080", "anna*:5432"]
     """
+    if shared_rules:
+        text += f'["@filtering"]\nmembers = ["hub1", "db1"]\nallow = {json.dumps(shared_rules)}\n'
     for number, name in enumerate(guests, 2):
         key = encode_key(public_key_of(make_private_key(name)))
         text += f'[{name}]\nguest-of = "hub1"\naddress = "{NET[number]}"\npublic-key = "{key}"\n'
@@ -181,6 +183,23 @@ def test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail(
             client.connect(server.getsockname())
             with server.accept()[0] as accepted:
                 assert accepted.getpeername()[0] == seen
+
+
+@pytest.mark.nightly
+def test_a_node_enforces_200_rules_for_1000_devices(make_lab: Callable[[int], Lab]) -> None:
+    """Each rule has a destination of its own, so none can be merged with another."""
+    guests = (*GUESTS[:2], *(f"maria-gonzalez{number:04}-iphone" for number in range(998)))
+    rules = [f"@staff:{OFFICE[number]}:8000" for number in range(51, 247)]
+    scene = Scene(make_lab(6), write_file(guests, [*rules, "@staff:443"]))
+    scene.connect(scene.anna, ANNA)
+    scene.connect(scene.bob, BOB)
+
+    unfiltered = {f"web1:{port}" for port in PORTS}
+    of_anna = {f"{name}:{port}" for name in ("db1", "nas") for port in PORTS}
+    assert {*scene.list_arrivals(scene.anna)} == unfiltered | of_anna | {"hub1:443"}
+    assert {*scene.list_arrivals(scene.bob, BOB)} == unfiltered | {"hub1:443"}
+    assert {*scene.list_arrivals(scene.web)} == {"db1:22", "db1:443", "hub1:443"}
+    assert call(scene.db, protocol.GetFacts(), protocol.Facts).running is not None
 
 
 @needs_lasting_tables

@@ -22,7 +22,7 @@ from wesher.common.wording.text import (
 )
 
 _MAX_NAME_CHARS: Final = 32
-"""Names are truncated to this on a terminal, which always leaves room for a few more columns."""
+"""Names are truncated to this if the table is too wide, which always leaves room for a few more columns."""
 
 URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "revoked": 4, "absent": 4}
 DEGRADED_URGENCY: Final = 2
@@ -45,7 +45,8 @@ def format_ranked_table(
     rows: Sequence[Sequence[str]] = [columns, *(row for _, row in ordered)]
     if max_width is not None:
         by_priority = [column for column in by_priority if column in columns]
-        shortened = [(shorten(name, _MAX_NAME_CHARS), *cells) for name, *cells in rows]
+        is_fitting = all(len(line) <= max_width for line in format_table(rows))
+        shortened = rows if is_fitting else [(shorten(name, _MAX_NAME_CHARS), *cells) for name, *cells in rows]
         rows = drop_columns(shortened, by_priority, max_width)
 
     heading, *lines = format_table(rows)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from functools import lru_cache
+from collections import defaultdict
+from functools import cache, lru_cache
 from hashlib import blake2b
 
 from wesher.common.policy.grants import Target
@@ -19,31 +19,50 @@ def digest_policy(policy: Policy) -> bytes:
     The hash doesn't depend on the order of the rules, on how names and ports are spread over them, or on whatever a
     broader rule already allows.
     """
-    targets_by_name: dict[str, list[Target]] = {}
-    written_grants = policy.grants if policy.is_filtering else []
-    for grant in written_grants:
+    grants = policy.grants if policy.is_filtering else []
+    positions_by_name: dict[str, list[int]] = {}
+    for position, grant in enumerate(grants):
         for name in grant.names:
-            targets_by_name.setdefault(name, []).append(grant.target)
+            positions_by_name.setdefault(name, []).append(position)
+
+    # A large group's members have the same grants, so work out what those open only once.
+    destinations = list(dict.fromkeys(grant.target.destination for grant in grants))
+    numbers = [destinations.index(grant.target.destination) for grant in grants]
+    enclosing = [
+        [number for number, outer in enumerate(destinations) if Target(destination=outer).applies_to(inner)]
+        for inner in destinations
+    ]
+
+    @cache
+    def describe_own_access(positions: tuple[int, ...], inherited_positions: frozenset[int]) -> list[str]:
+        """Return what the grants at the `positions` open beyond the inherited ones, and beyond each other."""
+        own_ports: dict[int, list[tuple[int, int]]] = defaultdict(list)  # by the number of the destination
+        inherited_ports: dict[int, list[tuple[int, int]]] = defaultdict(list)
+        for position in positions:
+            own_ports[numbers[position]] += grants[position].target.ports
+        for position in inherited_positions:
+            inherited_ports[numbers[position]] += grants[position].target.ports
+
+        texts = []
+        for number, ports in own_ports.items():
+            broader_ports: list[tuple[int, int]] = []
+            for outer in enclosing[number]:
+                broader_ports += inherited_ports[outer]
+                if outer != number:
+                    broader_ports += own_ports.get(outer, ())
+            for first, last in subtract_ports(ports, broader_ports):
+                texts.append(f"{destinations[number] or '*'} {first}-{last}")
+        return texts
 
     lines = [f"{guest}\n" for guest in policy.select_admitted(policy.guests)]
-    for name, targets in targets_by_name.items():
+    for name, positions in positions_by_name.items():
         # A name also has the rights of the broader patterns that match it. For `db`, those are `*`, `d*` and `db*`.
         stem = name.removesuffix("*")
         broader_patterns = {f"{stem[:length]}*" for length in range(len(stem) + 1)} - {name}
-        inherited = [target for pattern in broader_patterns for target in targets_by_name.get(pattern, ())]
-
-        for destination in {target.destination for target in targets}:
-            here = [target for target in targets if target.destination == destination]
-            elsewhere = [target for target in targets if target.destination != destination]
-            broader = [target for target in (*inherited, *elsewhere) if target.applies_to(destination)]
-            for first, last in subtract_ports(_chain_ports(here), _chain_ports(broader)):
-                lines.append(f"{name} {destination or '*'} {first}-{last}\n")
+        inherited = frozenset(position for other in broader_patterns for position in positions_by_name.get(other, ()))
+        lines += [f"{name} {access}\n" for access in describe_own_access(tuple(positions), inherited)]
 
     text = "".join(sorted(lines))
     if not policy.is_filtering:
         text += "unfiltered"
     return blake2b(text.encode(), digest_size=DIGEST_SIZE).digest()
-
-
-def _chain_ports(targets: Iterable[Target]) -> list[tuple[int, int]]:
-    return [ports for target in targets for ports in target.ports]

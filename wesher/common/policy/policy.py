@@ -7,10 +7,11 @@ tests/contract/test_one_answer.py sends packets through those tables to hold the
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from functools import cache, cached_property, lru_cache
 from itertools import chain
+from typing import Final
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AcceptedSubnet, AccessRule
@@ -22,6 +23,23 @@ from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, merge_ports, subtract_ports
+
+_MAX_REMEMBERED_SOURCES: Final = 4096
+
+
+class _Access:
+    """The grants that admit some source. It remembers its answers, since a thousand sources may ask the same."""
+
+    def __init__(self, grants: Sequence[Grant]) -> None:
+        self.grants = grants
+        self.targets = list(dict.fromkeys(grant.target for grant in grants))
+        self._closed_ports: dict[Target, Ports] = {}
+
+    def find_closed_ports(self, target: Target) -> Ports:
+        ports = self._closed_ports.get(target)
+        if ports is None:
+            ports = self._closed_ports[target] = _find_uncovered(target, self.targets)
+        return ports
 
 
 @dataclass(frozen=True, eq=False)
@@ -184,17 +202,31 @@ class Policy:
         index = self._index_for_guests if isinstance(source, FromGuest) else self._index_for_nodes
         return sorted(chain.from_iterable(index.find(source.name)))
 
+    @cached_property
+    def _find_access(self) -> Callable[[Source], _Access]:
+        """Given a source, return what it is granted. The members of a large group all get the same object."""
+
+        @cache
+        def share(positions: tuple[int, ...]) -> _Access:
+            return _Access([self.grants[position] for position in positions])
+
+        @lru_cache(maxsize=_MAX_REMEMBERED_SOURCES)
+        def find(source: Source) -> _Access:
+            return share(tuple(self._find_positions(source)))
+
+        return find
+
     def list_grants(self, source: Source) -> list[Grant]:
         """Return the `grants` that admit `source`. A node gains nothing by taking a guest's name."""
-        return [self.grants[position] for position in self._find_positions(source)]
+        return list(self._find_access(source).grants)
 
     def list_targets(self, source: Source) -> list[Target]:
         """Return what the rules open to `source`, without repetitions."""
-        return list(dict.fromkeys(grant.target for grant in self.list_grants(source)))
+        return list(self._find_access(source).targets)
 
     def admits(self, source: Source) -> bool:
         """Return whether anything is open to `source`."""
-        return bool(self._find_positions(source))
+        return bool(self._find_access(source).grants)
 
     def select_admitted(self, guests: Sequence[GuestAddress]) -> list[GuestAddress]:
         """Return those of the `guests` to which anything is open."""
@@ -219,7 +251,7 @@ class Policy:
 
     def find_closed_ports(self, source: Source, target: Target) -> Ports:
         """Return the ports of `target` that are closed to `source` at any address of its destination."""
-        return _find_uncovered(target, self.list_targets(source))
+        return self._find_access(source).find_closed_ports(target)
 
     def find_open_ports(self, source: Source, destination: Network | None = None) -> Ports:
         """Return the ports that are open to `source` on the node itself, or at every address of `destination`."""
@@ -287,18 +319,23 @@ class Policy:
         known_guests = set(since.guests)
         have_rules_changed = since.rules != self.rules
 
+        @cache
+        def list_gained_targets(access: _Access, earlier_access: _Access | None) -> list[Target]:
+            targets = []
+            for target in access.targets:
+                ports = earlier_access.find_closed_ports(target) if earlier_access else merge_ports(target.ports)
+                if ports:
+                    targets.append(Target(ports, target.destination))
+            return list(dict.fromkeys(targets))
+
         names_by_target: dict[Target, list[str]] = {}
         for guest in self.guests:
             source = FromGuest(guest.name)
             is_new = guest not in known_guests
             if not is_new and not have_rules_changed:
                 continue
-            gained_targets = []
-            for target in self.list_targets(source):
-                ports = merge_ports(target.ports) if is_new else since.find_closed_ports(source, target)
-                if ports:
-                    gained_targets.append(Target(ports, target.destination))
-            for target in dict.fromkeys(gained_targets):
+            earlier_access = None if is_new else since._find_access(source)
+            for target in list_gained_targets(self._find_access(source), earlier_access):
                 names_by_target.setdefault(target, []).append(guest.name)
         return names_by_target
 

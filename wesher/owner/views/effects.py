@@ -23,6 +23,7 @@ from wesher.owner.fleet.guests import drop_guest_nets
 WIDE_OPEN: Final = "every node can reach every port"
 
 _MAX_PRESENT_CHARS: Final = 2000  # a node chooses this text
+_MAX_LISTED_GUESTS: Final = 20  # more of them are shown as their group, if they make up one
 
 
 class GroupNames:
@@ -127,7 +128,8 @@ class EffectWording:
 
         for (target, hub), names in names_by_gain.items():
             noun = "guest" if len(names) == 1 else "guests"
-            opening = f"{target} to {', '.join(names)} ({noun} of {hub})"
+            who = ", ".join(names) if len(names) <= _MAX_LISTED_GUESTS else self._groups.describe(names)
+            opening = f"{target} to {who} ({noun} of {hub})"
             reach = list_reach(self._file, hub)
             if target.destination is None:
                 reached_subnets = [subnet for subnet in self._list_kept_subnets(change) if _overlaps(subnet, reach)]
