@@ -43,6 +43,13 @@ def list_open(desk: Desk, guest: str, address: str, hub: str = "hub1") -> list[i
     return [port for port in PORTS if exit_filter.is_open(guest, IPv4Address(address), port)]
 
 
+def read_drift(desk: Desk) -> tuple[int, list[str]]:
+    """Return the exit status of `status`, and how it says that hub1 differs from the file."""
+    done = desk.run("status --json")
+    [hub] = [node for node in json.loads(done.out)["nodes"] if node["name"] == "hub1"]
+    return done.status, hub["drift"]
+
+
 def change(desk: Desk, old: str, new: str) -> None:
     assert old in desk.file.read_text()
     desk.file.write_text(desk.file.read_text().replace(old, new))
@@ -110,6 +117,7 @@ def test_a_mistake_in_these_keys_is_refused_with_its_line(desk: Desk, line: str)
 
 @pytest.mark.parametrize("source", ["interface", "file", "name", "advertise-addr"])
 def test_other_addresses_of_a_node_count_too(desk: Desk, source: str) -> None:
+    assert read_drift(desk) == (0, [])
     match source:
         case "interface":
             desk.network.hosts["db1"].public_addresses = (IPv4Address(OTHER),)
@@ -120,7 +128,9 @@ def test_other_addresses_of_a_node_count_too(desk: Desk, source: str) -> None:
             desk.network.addresses["db.example.com"] = [OTHER]
         case "advertise-addr":
             change(desk, "[db1]", f'[db1]\nadvertise-addr = "{OTHER}"')
+    assert read_drift(desk) == (4, ["exit"])
     desk.succeed("apply")
+    assert read_drift(desk) == (0, [])
     assert (list_open(desk, "bob-mac", OTHER), list_open(desk, "bob-mac", DB)) == ([80, 443], [80, 443])
 
 

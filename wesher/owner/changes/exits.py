@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
@@ -145,10 +145,11 @@ def compare_exits(
         # If the guests are moving here, the addresses that only their former exit node remembers come along.
         keys = {entry.public_key for entry in entries.values()}
         former_hubs = [served.via for served in fleet.guests if served.guest.public_key in keys]
-        remembered: list[PublicAddress] = []
+        remembered = []
         for name in dict.fromkeys((hub, *former_hubs)):
-            remembered += (fleet.facts[name].exit_filter or ExitFilter()).entries
-        remembered = [entry for entry in remembered if entry.node != hub and str(entry.address) not in released]
+            for entry in (fleet.facts[name].exit_filter or ExitFilter()).entries:
+                if entry.node != hub and str(entry.address) not in released:
+                    remembered.append(entry)
 
         others = {name: sighting for name, sighting in sightings.items() if name != hub}
         present = fleet.facts[hub].exit_filter or ExitFilter()
@@ -205,6 +206,15 @@ def _make_filter(
     for entry in remembered:
         remembered_by_node.setdefault(entry.node, []).append(entry)
 
+    @cache  # many nodes share a policy
+    def select_rules(policy: Policy) -> str:
+        """Return all that the exit node needs: the rules for the node itself, with only the names of its own guests."""
+        grants = []
+        for grant in policy.grants:
+            if grant.target.destination is None:
+                grants.append(grant.with_names(name for name in grant.names if guests.select([name])))
+        return Policy.granting(grants).format_rules()
+
     entries: list[PublicAddress] = []
     for node, sighting in sightings.items():
         old_entries = remembered_by_node.get(node, [])
@@ -214,12 +224,7 @@ def _make_filter(
                 entries += old_entries
             continue
 
-        # The exit node only needs the rules for the node itself, and in them only the names of its own guests.
-        grants = []
-        for grant in policy.grants:
-            if grant.target.destination is None:
-                grants.append(grant.with_names(name for name in grant.names if guests.select([name])))
-        allow = Policy.granting(grants).format_rules()
+        allow = select_rules(policy)
         public_ports = file.select_public_ports(node)
         for address in sorted({*sighting.addresses, *(entry.address for entry in old_entries)}):
             entries.append(PublicAddress(node=node, address=address, allow=allow, public_ports=public_ports))

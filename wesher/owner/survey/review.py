@@ -16,7 +16,7 @@ from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Scope, diff
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
-from wesher.owner.survey.survey import add_paths, read_all_facts, survey
+from wesher.owner.survey.survey import add_paths, add_public_addresses, read_all_facts, survey
 from wesher.owner.views.plan import show_findings, show_review
 
 UNREADABLE_SETTINGS: Final = "it has settings that this wesher-owner cannot read; see: sudo wesher set"
@@ -45,6 +45,7 @@ def make_plan(
         facts = session.survey(asked, with_statements=True)
     facts |= session.survey_failed(asked)
     fleet = add_paths(session, survey(project, session, file, selection, facts))
+    fleet = add_public_addresses(session, fleet)
 
     plan = diff(fleet, chosen, scope)
     # If a node has failed, an assertion may be right after all, and name a member that only this node knows. It then

@@ -139,25 +139,30 @@ def _find_outsiders(session: Session, inventory: Inventory, facts: Mapping[str, 
 
 
 def add_paths(session: Session, fleet: Fleet) -> Fleet:
-    """Return the fleet with the paths of our logins and, if it has an exit node, the nodes' public addresses."""
+    """Return the fleet with the paths of our logins, which the lock-out guard protects."""
+    return replace(
+        fleet,
+        login_paths=list(session.observe_paths().values()),
+        reported_paths={name: host.reported_path for name, host in session.hosts.items() if host.reported_path},
+    )
+
+
+def add_public_addresses(session: Session, fleet: Fleet) -> Fleet:
+    """If the file has an exit node, return the fleet with the addresses at which ssh and any guests reach each node.
+
+    A server in a cloud doesn't know those itself.
+    """
+    if not list_exit_nodes(fleet.file):
+        return fleet
 
     def look_up(host: Host) -> list[str]:
-        """Return the addresses at which ssh and any guests reach a host. A server in a cloud doesn't know them."""
         names = [host.configuration.get("hostname", "")]
         if served := fleet.inventory.guest_nets.get(host.name):
             names.append(served.endpoint.host)
         return [address for name in names if name for address in paths.look_up(name)]
 
-    looked_up: dict[str, list[str]] = {}
-    if list_exit_nodes(fleet.file):
-        looked_up, _ = session.try_each(look_up, session.hosts)
-
-    return replace(
-        fleet,
-        login_paths=list(session.observe_paths().values()),
-        reported_paths={name: host.reported_path for name, host in session.hosts.items() if host.reported_path},
-        looked_up=looked_up,
-    )
+    looked_up, _ = session.try_each(look_up, session.hosts)
+    return replace(fleet, looked_up=looked_up)
 
 
 def add_other_members(session: Session, fleet: Fleet) -> Fleet:
@@ -198,7 +203,8 @@ def survey_health(
     with project.open_session() as session:
         session.log_in(selection.logins)
         facts = restrict(file.inventory, read_all_facts(session, file.inventory, session.hosts))
-        fleet = add_health(session, survey(project, session, file, selection, facts), selection)
+        fleet = add_public_addresses(session, survey(project, session, file, selection, facts))
+        fleet = add_health(session, fleet, selection)
 
         for name in selection.chosen:
             session.failures.pop(name, None)  # the fleet shows it, so the session needn't

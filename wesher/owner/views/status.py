@@ -12,6 +12,7 @@ from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Colour, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.conflicts import find_retired_key
+from wesher.owner.changes.exits import compare_exits
 from wesher.owner.changes.hubs import list_drift
 from wesher.owner.fleet import census
 from wesher.owner.fleet.drift import find_deviations
@@ -72,14 +73,19 @@ def report_nodes(fleet: Fleet) -> list[NodeReport]:
     if not expected_owners and fleet.running:
         [(expected_owners, _)] = Counter(frozenset(node.owners) for node in fleet.running.values()).most_common(1)
 
+    outdated_exits = {change.hub for change in compare_exits(fleet.file, fleet, fleet.chosen)}
+
     reports = []
     for name in fleet.chosen:
         if name in fleet.failures:
-            reports.append(NodeReport(name, "no answer", problems=fleet.failures[name]))
+            report = NodeReport(name, "no answer", problems=fleet.failures[name])
         elif name in fleet.health:
-            reports.append(_report_running(fleet, name, expected_owners))
+            report = _report_running(fleet, name, expected_owners)
         else:
-            reports.append(_report_stopped(fleet, name))
+            report = _report_stopped(fleet, name)
+        if name in outdated_exits and report.drift is not None:
+            report = replace(report, drift=[*report.drift, "exit"])
+        reports.append(report)
     return reports
 
 
