@@ -21,6 +21,7 @@ def check(data: bytes) -> None:
         file = parse_mesh_file(data)
     except ValueError as error:
         assert len(str(error)) <= _MAX_ERROR_CHARS
+        assert "\n" not in str(error)
         return
 
     for pattern in file.patterns:

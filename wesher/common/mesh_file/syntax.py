@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from wesher.common.wording.text import replace_unprintable
+
 NEWER_WESHER: Final = " (if it is spelled correctly, a newer wesher may be needed)"
 """Ends the message for an unknown key. An instance from an older image reads the same file as the owner's computer."""
 
@@ -34,7 +36,7 @@ _MAX_ERROR_CHARS: Final = 500  # an error may quote a value of any length
 _CONFLICT_MARKER: Final = re.compile(r"^([<|=>])\1{6}", re.MULTILINE)  # git's <<<<<<<, |||||||, ======= and >>>>>>>
 
 _HINTS: Final = (
-    (r"\r", "this line ends in a carriage return alone; save the file with Unix or Windows line endings"),
+    (r"^\s*(?:```|~~~)", "this is the fence of a Markdown code block; delete it, and the one at the other end"),
     (r"^\s*(?:;|//|/\*)", "a comment starts with #"),
     (r"^\s*\[.*\]\s*[^\s\]]", "a section's title needs a line of its own"),
     (r"^\s*\[", 'write a section as ["db*"], with quotes around anything but letters, digits and dashes'),
@@ -86,6 +88,8 @@ def _suggest_fix(text: str, error: str) -> str:
     """Return the likely fix for an `error` of tomllib."""
     if error.startswith(("Cannot declare", "Cannot overwrite")):
         return "write each section and key only once"
+    if re.search(r"\r(?!\n)", text):
+        return "a line ends in a carriage return alone; save the file with Unix or Windows line endings"
     if error.startswith("Unescaped"):
         return "leave out the backslash"
     if error.startswith(("Unterminated", "Illegal character '\\n'", "Found invalid character '\\n'", 'Expected "\'"')):
@@ -178,7 +182,8 @@ def _find_slip(text: str, title: str, key: str) -> str:
 
 
 def _abridge(error: str) -> str:
-    """Leave out the middle of a long error, which begins with the place and ends with the fix."""
+    """Return an error as one line. A long one loses its middle, and keeps the place and the fix."""
+    error = replace_unprintable(error)
     if len(error) <= _MAX_ERROR_CHARS:
         return error
     return f"{error[: _MAX_ERROR_CHARS // 4]} ... {error[-_MAX_ERROR_CHARS // 4 :]}"

@@ -83,7 +83,7 @@ _MESH_WIDE_OPTIONS: Final = {"--overlay-net", "--cluster-port", "--wireguard-por
 
 _COMMANDS_WITH_INTERFACE: Final = (
     *("events", "forget", "graph", "invite", "key list", "key rotate", "key show", "leave", "members"),
-    *("ping", "release-name", "status", "why", "wireguard-go"),
+    *("guest add", "ip", "ping", "release-name", "status", "why", "wireguard-go"),
 )
 
 
