@@ -1,4 +1,4 @@
-"""The file in which an exit node keeps its filter for the other nodes' public addresses (common/access/exit_filter.py).
+"""The file in which an exit node keeps its filter for the other nodes' public addresses (common/policy/exit_filter.py).
 
 It is separate from the guests' file, because the filter has to be there before the first guest is.
 """

@@ -302,7 +302,7 @@ class AcceptedRoute:
 class RulesReport:
     """What the sender's helper enforces, for wesher-owner: its access rules, and all that decides who holds a right.
 
-    digest           of the rules, and of the names and addresses of the guests that they admit (access/rules.py)
+    digest           of the rules, and of the names and addresses of the guests that they admit (policy/digest.py)
     is_wide_open     whether every node reaches every port
     has_guests       whether --guests is set, even if the rules admit none of them
     owners           the keys that can approve a name
