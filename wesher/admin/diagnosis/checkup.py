@@ -136,7 +136,7 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
     problems = [str(fault) for fault in find_read_only_disk(interface)]
     problems += map(str, find_bad_settings_file(interface))
     problems += _find_guest_problems(Instance(service.partition("@")[2]))
-    for find_faults in (
+    for inspect in (
         find_diverted_subnets,
         find_saved_access_rules,
         find_blocking_failure,
@@ -144,7 +144,7 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
         find_lost_egress_table,
         find_repeated_removals,
     ):
-        problems += map(str, find_faults(interface))
+        problems += map(str, inspect(interface))
 
     settings = daemon.settings.recall_all()
     return _HostFacts(

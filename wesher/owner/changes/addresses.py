@@ -19,7 +19,8 @@ _PREFIX_LENGTH: Final = 22  # no address is used twice, so there must be room fo
 
 
 def list_free_nets(file: MeshFile, hub: str, facts: Mapping[str, Facts]) -> list[IPv4Network]:
-    """Return the unused networks for the guests of a new `hub`, from the first pool that has room.
+    """Return the private networks that nothing in the mesh uses, for the guests of a new `hub`. They come from the
+    first of the `_POOLS` that has room.
 
     If an interrupted run has already given the hub one of them, only that one is returned. Any other network that the
     hub reports is ignored, so that it can't make us choose one outside the pools.

@@ -29,7 +29,7 @@ class Closure(NamedTuple):
 
 
 def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
-    """Return the part of the way to the `wanted` settings that takes access away.
+    """Return the part of a node's change to the `wanted` settings that takes access away, and grants nothing.
 
     Raises ValueError if one of the node's settings about access can't be read.
     """
@@ -48,7 +48,8 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
 
 
 def leave_out_guests(settings: Settings, names: Collection[str], addresses: Collection[Address]) -> Settings:
-    """Return the settings without these guests, and without the route to a network that loses its last one."""
+    """Return a node's settings without the guests that have these names or addresses. If a guests' network is then
+    empty, the route to it goes too."""
     remaining = tuple(guest for guest in settings.guests if guest.name not in names and guest.address not in addresses)
 
     accepted = []

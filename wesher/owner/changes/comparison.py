@@ -20,9 +20,10 @@ _UNKNOWN_NETS: Final = {4: "198.18.0.0/24", 6: "2001:db8::/64"}
 
 
 def list_kinds_of_node(old: MeshFile, new: MeshFile) -> dict[str, str]:
-    """Return a name or pattern for each kind of node that either file tells apart, by its label.
+    """Return the nodes and patterns that either file has a section for, by the labels under which a plan shows them.
 
-    A pattern stands for the nodes that neither file lists, such as those of a token.
+    A pattern such as `web*` stands for the nodes that match it and have no narrower section. If there is such a
+    section, its label is `other web*`.
     """
     patterns = list(dict.fromkeys((*new.patterns, *old.patterns)))
     patterns.sort(key=lambda pattern: (pattern.endswith("*"), pattern == "*"))  # names first, and "*" last
@@ -52,7 +53,11 @@ def compare_nodes(old: MeshFile, new: MeshFile) -> dict[str, NodeChange]:
 
 
 def list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, Grant]]:
-    """Yield the nodes, the kind and the subject of whatever is no longer asserted, even if only a group has shrunk."""
+    """Yield whatever the `old` file asserts and the `new` one no longer does, even if only a group has shrunk, so that
+    a reviewer notices.
+
+    Each comes as the pattern of the nodes, `must-allow` or `must-deny`, and the access that it was about.
+    """
     for section in old.sections:
         for kind, assertion in section.assertions:
             # Assertions have the form of grants, so the part that no remaining one covers can be found as a gain.

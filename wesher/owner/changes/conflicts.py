@@ -20,9 +20,9 @@ from wesher.owner.fleet.guests import find_heir
 def check_guests(
     file: MeshFile, fleet: Fleet, chosen: Collection[HubChange], changing: Mapping[str, HubChange]
 ) -> Iterator[Finding]:
-    """Yield a problem for each reason why no guest may be admitted, along with any warnings.
+    """Yield a problem for each reason why the file's guests can't be applied, along with any warnings.
 
-    `chosen` has an entry for each chosen node, and `changing` for those whose guests differ from the file.
+    `chosen` compares each chosen node's guests with the file, and `changing` has those that differ.
     """
     for hub in sorted({entry.via for entry in file.inventory.guests.values()}.difference(fleet.own.logins)):
         yield warning(f"you have no login for {hub}, so its guests were neither checked nor changed")
@@ -83,8 +83,9 @@ def _list_taken_identities(file: MeshFile, fleet: Fleet, node_names: Collection[
 def _list_inheritances(
     file: MeshFile, node: Facts, node_names: Collection[str], tokens: Collection[str]
 ) -> Iterator[str]:
-    """Yield an error for each guest that the `node` is to forget, if a rule for it would then admit another node of the
-    same name: a member that the file doesn't list, or any machine that has one of the `tokens`."""
+    """Yield an error for each deleted guest whose name is still in the rules of this `node`, if a node of that name
+    would then get its rights. That may be a member that the file doesn't list, or any machine that has one of the
+    `tokens`."""
     before = Policy.of(node.saved_settings)
     after = file.select_policy(node.name.raw)
     forgotten_names = before.guest_names - after.guest_names
@@ -108,7 +109,8 @@ def _list_inheritances(
 
 
 def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
-    """Yield an error for each hub whose key has been retired, or belongs to another hub now."""
+    """Yield an error for each hub whose guest-key, by which the devices know it, has been replaced for good, or belongs
+    to another hub now."""
     for hub, served in inventory.guest_nets.items():
         if error := find_retired_key(inventory, hub, facts, history):
             yield error
@@ -119,7 +121,8 @@ def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history
 
 
 def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts], history: GuestHistory) -> str:
-    """Return an error if the node would serve its guests with a key that has been retired, or else ""."""
+    """Return an error if the hub `node` would serve its guests with a key that `guest new-key` has replaced, or else
+    "". Such a key may have been stolen."""
     served = inventory.guest_nets.get(node)
     if served is None:
         return ""

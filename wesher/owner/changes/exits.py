@@ -57,7 +57,8 @@ class ExitChange:
 
     @cached_property
     def closing(self) -> ExitFilter | None:
-        """The filter for the first step, which only closes. It is None if there is nothing to close."""
+        """The filter for the first step of a rollout, which closes all that the `wanted` one does, and opens nothing
+        yet. It is None if there is nothing to close."""
         closing = self.present.restrict(entry for entry in self.wanted.entries if entry.address not in self.spared)
         if closing == self.present:
             return None
@@ -104,7 +105,8 @@ class ExitChange:
 
 
 def _list_listings(exit_filter: ExitFilter) -> set[PublicAddress]:
-    """Return the entries without their rules, which only matter for what they open to the present guests."""
+    """Return a filter's nodes, addresses and public ports, without its rules. A change of rules only deserves a line in
+    a plan if it opens or closes something for a present guest."""
     return {replace(entry, allow=NO_RULES) for entry in exit_filter.entries}
 
 
@@ -127,10 +129,11 @@ def list_exit_warnings(file: MeshFile, fleet: Fleet) -> Iterator[Finding]:
 def compare_exits(
     file: MeshFile, fleet: Fleet, chosen: Collection[str], released: Collection[str] = (), *, only: Collection[str] = ()
 ) -> Iterator[ExitChange]:
-    """Yield a change for each exit node whose filter doesn't fit the rules that the `chosen` nodes are about to get, or
-    those that the others have. `released` are former addresses, which it may forget.
+    """Yield a change for each exit node whose filter is out of date.
 
-    With `only`, a change merely adds the addresses of those nodes, and so opens nothing.
+    The filter must fit the rules that the `chosen` nodes are about to get, and the rules that the others have now.
+    `released` are nodes' former addresses, which it may forget. With `only`, it merely gains the addresses of those
+    nodes, so that nothing opens.
     """
     hubs = [hub for hub in list_exit_nodes(file) if fleet.is_in_mesh(hub) and fleet.facts[hub].exit_filter is not None]
     if not hubs:
@@ -169,7 +172,8 @@ class _Sighting(NamedTuple):
 
 
 def _sight_nodes(file: MeshFile, fleet: Fleet, chosen: Collection[str]) -> dict[str, _Sighting]:
-    """Return the public addresses of each of the file's nodes, and the policy that it has after the change."""
+    """Return the public addresses of each of the file's nodes, and the policy that it has after the change. An address
+    counts if any source has it: ssh's configuration, the file, or the node itself."""
     net = file.inventory.net
     written = file.public_addresses
     sightings = {}
@@ -198,9 +202,11 @@ def _sight_nodes(file: MeshFile, fleet: Fleet, chosen: Collection[str]) -> dict[
 def _make_filter(
     file: MeshFile, guests: NameIndex, sightings: Mapping[str, _Sighting], remembered: Sequence[PublicAddress]
 ) -> ExitFilter:
-    """Return the filter for the `guests` of an exit node.
+    """Return the filter that applies the other nodes' rules to an exit node's `guests`, at those nodes' public
+    addresses.
 
-    `sightings` has each of the file's other nodes, and `remembered` the entries that must not simply be dropped.
+    `sightings` has each node's addresses and policy. `remembered` are the entries of the present filter, whose
+    addresses stay filtered even if no node is seen there now.
     """
     remembered_by_node: dict[str, list[PublicAddress]] = {}
     for entry in remembered:

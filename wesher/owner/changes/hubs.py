@@ -67,7 +67,8 @@ class HubChange:
 
     @property
     def missing_key(self) -> bytes | None:
-        """The guest-key that the file gives the node, unless its interface has that already."""
+        """The guest-key that the file gives the node, if the node doesn't have it yet. That is the WireGuard key by
+        which the devices know their hub."""
         served = self.inventory.guest_nets.get(self.node)
         interface = self.facts.guest_interface
         if served is None:
@@ -78,8 +79,11 @@ class HubChange:
 
     @property
     def may_fetch_key(self) -> bool:
-        """Whether the `missing_key` may come from another node. One that replaces a key in use only comes from the
-        user's own copy. Otherwise, whoever controls one commit and any one node could choose the new key."""
+        """Whether the `missing_key` may be fetched from another node, which is only so while this one has no guests.
+
+        A key that replaces one in use must come from the user's own copy. Otherwise, whoever controls one commit and
+        any one node could choose the new key.
+        """
         return not self.facts.guests
 
     @property
@@ -95,14 +99,18 @@ class HubChange:
 
     @cached_property
     def staying(self) -> list[Guest]:
-        """The guests that keep their tunnels while the settings change, with only what they have before and after."""
+        """The file's guests that keep their tunnels during a rollout, each with only the rights that it has both before
+        and afterwards. The hub serves them like this until all nodes have their new settings."""
         wanted = {(guest.public_key, guest.address): guest for guest in self.wanted.guests}
         policy = self.file.select_policy(self.node)
         staying = []
         for old in self.facts.guests:
             new = wanted.get((old.public_key, old.address))
-            # An overdue guest is cut off, which works whatever the node's clock says, and even on a full disk.
-            if new is None or not old.is_from_file or self._is_overdue(old, new):
+            if not old.is_from_file:  # it was added by hand, so the rollout neither cuts it off nor restricts it
+                continue
+            if new is None:  # the file has deleted it, or has changed its key or its address
+                continue
+            if self._is_overdue(old, new):  # its time is up, and the node's clock can't be relied on to end it
                 continue
             # The node's firewall knows a guest by its old name until the end. If the new rules treat that name
             # differently, the guest has to wait, or it would meanwhile have another's rights.
@@ -122,7 +130,9 @@ class HubChange:
 
     @property
     def connected(self) -> list[Guest]:
-        """Those of the `staying` guests that can connect now. Serving another early would give it the old rights."""
+        """Those of the `staying` guests that can connect right now. While the hub's interface is down, that excludes
+        any that it isn't serving, because bringing one back before the settings have changed would give it the old
+        rights."""
         interface = self.facts.guest_interface
         if interface and interface.is_up:
             return self.staying
@@ -134,7 +144,8 @@ class HubChange:
 
     @property
     def unlisted(self) -> list[Guest]:
-        """The guests that were added by hand, although they could be in the file."""
+        """The guests that were added on the node by hand, and that the file doesn't take over, although it could list
+        them."""
         if not self.facts.guests or not can_have_guests(self.inventory):
             return []
         adopted = {(guest.public_key, guest.address) for guest in self.wanted.guests}
@@ -142,7 +153,11 @@ class HubChange:
         return [guest for guest in added_by_hand if (guest.public_key, guest.address) not in adopted]
 
     def list_changes(self, known_keys: Collection[bytes] = ()) -> Iterator[GuestChange]:
-        """Yield what `apply` would do. A guest with one of the `known_keys` has been in the file before."""
+        """Yield the lines of a plan for this node's guests: the interface first, then those that leave or move, and
+        then those that are admitted or changed.
+
+        A guest with one of the `known_keys` has been in the file before, so the plan says that it returns.
+        """
         if self.wanted.net is None and self.facts.guest_interface is None and not self.facts.guests:
             return  # like most nodes, it is no hub, and won't become one
 
@@ -164,14 +179,15 @@ class HubChange:
                 yield from self._describe_update(old, new)
 
     def _describe_move(self, old: Guest, name: str, entry: GuestEntry) -> Iterator[GuestChange]:
-        """Yield the changes to a guest that this node serves, and that the file gives to another."""
+        """Yield the lines of a plan for a guest that this node serves, and that the file gives to another hub."""
         is_unchanged = self._keeps_configuration(old, name)
         yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=not is_unchanged)
         if old.expires_at != entry.expires_at:
             yield GuestChange(self.node, name, _describe_new_expiry(old, to_guest(name, entry)))
 
     def _describe_admission(self, new: Guest, *, is_returning: bool) -> GuestChange:
-        """Return the change for a guest that the node doesn't serve yet."""
+        """Return the line of a plan for a guest that the node doesn't serve yet. One that `is_returning` has been
+        deleted from the file before, so that is stressed."""
         verb = "RETURNS" if is_returning else "is admitted"
         text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
         if has_expired(new.expires_at, self.now):
@@ -181,7 +197,7 @@ class HubChange:
         return GuestChange(self.node, new.name.raw, text)
 
     def _describe_update(self, old: Guest, new: Guest) -> Iterator[GuestChange]:
-        """Yield the changes to a guest that the node already serves."""
+        """Yield the lines of a plan for a guest that the node already serves."""
         name = new.name.raw
         for difference in _compare(old, new):
             yield GuestChange(self.node, name, difference.text, needs_new_config=difference.needs_new_config)
@@ -191,7 +207,11 @@ class HubChange:
             yield GuestChange(self.node, name, f"gains {target}")
 
     def _keeps_configuration(self, old: Guest, name: str) -> bool:
-        """Return whether a guest that leaves this node can keep its configuration. The file calls it `name`."""
+        """Return whether a guest that moves to another hub can keep the configuration on its device.
+
+        It can if that hub takes over this one's key, network and port, and nothing else changes for the device. `name`
+        is the guest's name in the file.
+        """
         interface = self.facts.guest_interface
         if interface is None or self.heir != self.inventory.guests[name].via:
             return False
@@ -206,7 +226,7 @@ class HubChange:
         return make_request(self.file, self.heir)
 
     def _list_interface_changes(self) -> Iterator[GuestChange]:
-        """Yield the changes to the node's interface for guests, which concern them all."""
+        """Yield the lines of a plan for the WireGuard interface on which the node serves its guests."""
         if self.wanted.net is not None:
             difference = self._compare_interface()
             if difference is not None:
@@ -258,7 +278,7 @@ def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
 
 
 def _compare(old: Guest, new: Guest) -> Iterator[_Difference]:
-    """Yield each change to one device."""
+    """Yield each difference between a guest as its hub serves it, and as the file wants it."""
     if not old.is_from_file:
         yield _Difference("is adopted, and loses the rights of its serving node")
     if old.name != new.name:
@@ -275,6 +295,7 @@ def _compare(old: Guest, new: Guest) -> Iterator[_Difference]:
 
 
 def _describe_new_expiry(old: Guest, new: Guest) -> str:
+    """Return a plan's words for a changed expiry. An extension is in capitals, because it gives more access."""
     terms = f"{describe_term(new.expires_at)}, instead of {describe_term(old.expires_at)}"
     if is_extended(old.expires_at, new.expires_at):
         return f"has its access EXTENDED {terms}"
@@ -282,6 +303,8 @@ def _describe_new_expiry(old: Guest, new: Guest) -> str:
 
 
 def _describe_extras(guest: Guest) -> str:
+    """Return a plan's words for what a guest gets besides the mesh: DNS for the nodes' names, and an exit to the
+    internet."""
     if guest.has_exit:
         return "names and an exit"
     if guest.has_names:
@@ -294,7 +317,8 @@ def _show_key(guest: Guest) -> str:
 
 
 def list_drift(file: MeshFile, facts: Facts, now: float) -> list[str]:
-    """Return the settings that differ from the file, plus `guests` if the node serves other guests than it should."""
+    """Return what `status` lists as differing from the file: the names of settings, plus `guests` if the node doesn't
+    serve the guests that it should."""
     drift = list_setting_drift(file, facts)
     hub = HubChange.of(file, facts, now)
     if hub.unlisted or any(hub.list_changes()):

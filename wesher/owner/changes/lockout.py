@@ -76,8 +76,12 @@ class LockoutGuard:
         return None
 
     def keep_guests(self, node: Facts, wanted: Settings) -> Settings:
-        """Return the `wanted` settings for closing a node, but still with the guests that our logins come from, and
-        their networks. Otherwise a node that calls the owner's own guest revoked would keep all others from closing."""
+        """Return the `wanted` settings, but with any guest that one of our logins comes from put back, along with the
+        route to it.
+
+        This is for the fallback that only takes access away. Without it, a hostile node that calls the owner's own
+        guest revoked would make that step a lock-out everywhere, and so keep all nodes from closing anything.
+        """
         present = node.saved_settings
         guests_by_address: dict[Address, GuestAddress] = {guest.address: guest for guest in present.guests}
         for path in self._list_paths(node):
@@ -94,8 +98,8 @@ class LockoutGuard:
         return wanted
 
     def list_endangered_guests(self, change: HubChange) -> dict[Guest, Lockout]:
-        """Return the guests of a hub whose tunnels carry a login, and would stop doing so at some step of its
-        change."""
+        """Return those of a hub's guests that one of our logins comes from, and whose tunnels the `change` would
+        interrupt, each with that login."""
         served = {guest.address: guest for guest in change.facts.guests}
         endangered = {}
         for path in self._list_paths(change.facts):
@@ -105,8 +109,8 @@ class LockoutGuard:
         return endangered
 
     def list_endangered_addresses(self, change: ExitChange) -> dict[Address, Lockout]:
-        """Return the public addresses to which a login goes through an exit node, and would no longer at some step of
-        its change."""
+        """Return the nodes' public addresses that we log in to through this exit node, and that its new filter would
+        close to us, during the change or afterwards. Each comes with that login."""
         all_paths = self.fleet.login_paths
         reported = self.fleet.reported_paths.get(change.hub)
         endangered: dict[Address, Lockout] = {}
@@ -135,7 +139,8 @@ class LockoutGuard:
 
     @cached_property
     def _node_names(self) -> Mapping[Address, str]:
-        """The approved nodes, by their overlay addresses."""
+        """The names of the approved nodes, by their overlay addresses. They come from signed certificates, so no node
+        can lie about them."""
         if self._inventory.net is None:
             return {}
         signed = pool_statements(self.fleet.running.values(), self._inventory.owner_keys, self._inventory.net)
@@ -158,7 +163,12 @@ class LockoutGuard:
         return [path for path in self.fleet.login_paths if not self._is_in_mesh(path.source)]
 
     def _list_paths(self, node: Facts, after: Policy | None = None) -> list[LoginPath]:
-        """Return the paths in which the node may have a part, and the one that it reports for its own login."""
+        """Return the paths of the logins that may go to or through the node, including the one that it reports for its
+        own.
+
+        Given the policy that it has `after` the change, a node that is no gateway is only checked against the logins to
+        itself, which keeps a large mesh quick.
+        """
         is_plain_node = after is not None and not after.subnets and not node.saved_settings.routes
         if is_plain_node and node.running:  # it forwards nothing, so only the logins to itself count
             paths = list(self._paths_by_target.get(node.running.address, ()))
@@ -179,8 +189,12 @@ class LockoutGuard:
         return self._inventory.net is not None and address in self._inventory.net
 
     def _name_source(self, node: Facts, path: LoginPath) -> str:
-        """Return the name of the device that a login comes from, or its address if that is a node's whose name is
-        unknown. Return "" if it comes from outside the mesh, or from this very node."""
+        """Return the name of the node or guest that a login comes from, or its address if it is a node whose name we
+        don't know.
+
+        Return "" if it comes from outside the mesh, or from this very node, because no access rule applies to such a
+        login.
+        """
         if self._is_in_mesh(path.source):
             name = self._node_names.get(path.source, str(path.source))
             return "" if name == node.name.raw else name
@@ -255,7 +269,8 @@ class LockoutGuard:
 
 
 def _keeps_tunnel(change: HubChange, guest: Guest, path: LoginPath) -> bool:
-    """Return whether the guest, with the configuration that its device has, can use the path at every step."""
+    """Return whether a login that comes from this guest goes on working at every step of the hub's `change`, without a
+    new configuration on the device."""
     if change.missing_key:
         return False
 

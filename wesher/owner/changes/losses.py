@@ -125,7 +125,8 @@ def find_losses(
 
 
 def _list_vanished(survey: Survey, silent: set[str], lost_peers: Mapping[str, set[str]]) -> set[str]:
-    """Return the nodes that show no sign of life, out of the `silent` ones and the peers that any node has lost."""
+    """Return the nodes that show no sign of life at all. The candidates are the `silent` ones, which haven't run their
+    test, and the peers that any node has lost."""
     candidates = set(silent)
     for peers in lost_peers.values():
         candidates.update(peers)

@@ -115,14 +115,16 @@ class Plan:
         return [line for change in self.exits.values() for line in change.list_changes()]
 
     def only_forgets(self, guests: Collection[str]) -> bool:
-        """Return whether all that the plan does is to delete these guests, and routes to them, from settings."""
+        """Return whether all that the plan does is to delete these guests, and the routes to them, from the nodes'
+        settings. `revoke` may then carry it out, without applying unrelated edits of the file."""
         for node in self.nodes.values():
             if node.old.diff(node.new) != node.old.diff(leave_out_guests(node.old, guests, addresses=())):
                 return False
         return not self.hubs and all(change.opens_nothing for change in self.exits.values())
 
     def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
-        """Return whether the plan only takes settings from their values in the `old` file to those in the `new` one."""
+        """Return whether the plan only makes the edit from the `old` file to the `new` one, and no change that was
+        already pending."""
         for name, node in self.nodes.items():
             before = old.select(name)
             after = new.select(name)
@@ -133,8 +135,8 @@ class Plan:
 
 
 def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
-    """Return what the fleet's file would change on the `chosen` nodes, and on the exit nodes that enforce their
-    rules."""
+    """Return what the fleet's file would change on the `chosen` nodes, and on the exit nodes that enforce their rules.
+    This asks no node and changes nothing."""
     facts = {name: fleet.facts[name] for name in chosen if name in fleet.facts}
     guard = LockoutGuard(fleet, scope.cut_off)
     lockouts: dict[str, list[Lockout]] = {}
@@ -176,7 +178,8 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
 
     # The exit nodes' filters
     exits = {}
-    if scope.new_nodes:  # no other mistake in the file may keep their addresses open
+    if scope.new_nodes:
+        # This plan only filters the new nodes' addresses, and no mistake that was found above may prevent that.
         findings.clear()
     findings += list_exit_warnings(file, fleet)
     for change in compare_exits(file, fleet, chosen, scope.released, only=scope.new_nodes):
@@ -223,7 +226,8 @@ def _check_assertions(fleet: Fleet) -> Iterator[Finding]:
 def _plan_key_deliveries(
     fleet: Fleet, hubs: Mapping[str, HubChange], scope: Scope
 ) -> tuple[dict[str, bytes], dict[str, str]]:
-    """Sort the hubs that lack their guest-key into the plan's `recipients`, and those that are `waiting`.
+    """Return which hubs can be sent the guest-key that they lack, each with its approved public key, and which can't,
+    each with the reason.
 
     Only an approved node is given a key. Having a login isn't enough: an old version of the mesh file may still have
     the login of a machine that has been stolen and revoked since.

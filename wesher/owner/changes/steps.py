@@ -61,13 +61,18 @@ def withdraw_guests(plan: Plan) -> Step:
 
 
 def list_leaving(hub: HubChange, spared: Collection[Guest]) -> list[Guest]:
-    """Return the guests that a hub serves for the file, and has to cut off before the settings change."""
+    """Return the file's guests that a hub has to cut off before the settings change. The `spared` ones carry our own
+    logins, so they stay."""
     staying_keys = {guest.public_key for guest in (*hub.staying, *spared)}
     return [guest for guest in hub.facts.guests if guest.is_from_file and guest.public_key not in staying_keys]
 
 
 def make_restriction(hub: HubChange, spared: Collection[Guest]) -> ServeGuests | None:
-    """Return the request, if any, that takes a subnet, names, an exit or time from the guests that stay."""
+    """Return the request that takes rights away from the guests that stay on a hub, or None if none loses any.
+
+    A guest can lose a subnet, DNS, its exit or some of its time. The `spared` guests carry our own logins, and lose
+    nothing yet.
+    """
     interface = hub.facts.guest_interface
     if interface is None or interface.is_dormant:
         return None
@@ -83,7 +88,7 @@ def make_restriction(hub: HubChange, spared: Collection[Guest]) -> ServeGuests |
 
 
 def restrict_exits(exits: Mapping[str, ExitChange]) -> Step:
-    """Return the step in which the exit nodes that let too much through close that."""
+    """Return the step in which the exit nodes close whatever their new filters close, without opening anything yet."""
     requests = {hub: [FilterExit(exit_filter=change.closing)] for hub, change in exits.items() if change.closing}
     return Step("restricting its exit", requests)
 
@@ -115,7 +120,11 @@ def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
 
 
 def configure_node(plan: Plan, name: str, *, may_open: bool) -> Apply:
-    """Return the request that gives a node the settings that it has reviewed."""
+    """Return the request that gives a node its settings.
+
+    The `digest` from the node's review makes it refuse if its settings have changed since. `may_open` is the user's
+    consent to leaving all its ports open.
+    """
     request = plan.requests[name]
     return Apply(
         values=request.values,
@@ -127,6 +136,7 @@ def configure_node(plan: Plan, name: str, *, may_open: bool) -> Apply:
 
 
 def finish_exits(exits: Mapping[str, ExitChange]) -> Step:
-    """Return the step that gives the exit nodes their final filters, unless closing has done that already."""
+    """Return the step that gives the exit nodes their final filters. One whose filter only closes has it from
+    `restrict_exits` already."""
     pending = {hub: change for hub, change in exits.items() if change.wanted != change.closing}
     return Step("updating its exit", {hub: [FilterExit(exit_filter=change.wanted)] for hub, change in pending.items()})

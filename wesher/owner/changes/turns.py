@@ -37,6 +37,7 @@ def list_redundant_groups(nodes: Iterable[Facts]) -> list[set[str]]:
 
 
 def _is_relay(settings: Mapping[str, str]) -> bool:
+    """Return whether the settings let a node forward other nodes' packets."""
     try:
         return allows_relaying(settings)
     except ValueError:  # the node isn't running with these settings, so it may be one

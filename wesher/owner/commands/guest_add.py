@@ -347,7 +347,8 @@ def _choose_hub(inventory: Inventory, new: NewGuest) -> str:
 
 
 def _check_output(project: Project, new: NewGuest) -> None:
-    """Raise CommandError if the configuration can't go where the user wants it, or its private key would leak there."""
+    """Raise CommandError if the device's configuration can't be written where the user wants it, or if its private key
+    would leak there."""
     has_private_key = not new.public_key
     fix = f"pass --output ~/{suggest_file_name(new.name)}"
     if not new.output:

@@ -30,7 +30,10 @@ class Admission(NamedTuple):
 
 
 def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | None:
-    """Return as whom the `node`, which has this `policy`, judges a guest, or None if it takes no packet from it."""
+    """Return the source that the rules of `node` see in a guest's packets: the guest itself, or its hub.
+
+    Return None if the node, with this `policy`, accepts no packet from that guest at all.
+    """
     hub, guest = served
     if guest.is_expired:
         return None
@@ -42,8 +45,11 @@ def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | N
 
 
 def locate(node: NodeState, policy: Policy) -> Network | None:
-    """Return the destination by which the `policy` is asked about the node itself. That is None, unless one of its
-    subnets contains its overlay address, so that a rule for the subnet covers the node too."""
+    """Return the destination to put into a `Target` that means the node itself.
+
+    That is normally None. But if the node advertises a subnet that contains its own overlay address, a rule for that
+    subnet opens the node too, so the question must name the address.
+    """
     if node.address is not None and policy.advertises(node.address):
         return ip_network(node.address)
     return None
@@ -59,7 +65,8 @@ class Access:
 
     @cached_property
     def everyone(self) -> Mapping[str, Member]:
-        """All members of the mesh, by name. No node lists itself, so the running ones start with a made-up entry."""
+        """All members of the mesh, by name. A node's member list lacks the node itself, so each running one gets an
+        entry here first, which another node's view of it then replaces."""
         members = {}
         for name, node in self._fleet.running.items():
             signer = node.owners[0] if node.owners else None
@@ -68,7 +75,8 @@ class Access:
 
     @cached_property
     def _node_names(self) -> NameIndex:
-        """Every name under which a node may connect. Anyone with the cluster key can take one that is in `unsigned`."""
+        """Every name that a rule could match. That includes those in the setting `unsigned`, which need no approval, so
+        that anyone with the cluster key can connect under them."""
         names = [*self.everyone, *self._fleet.inventory.nodes]
         for node in self._fleet.running.values():
             names += list_unsigned_names(node.unsigned)
@@ -82,6 +90,7 @@ class Access:
         return self._admissions[key]
 
     def _find_admissions(self, node: str, policy: Policy) -> list[Admission]:
+        """Work out the answer of `list_admissions`, which caches it."""
         guests_by_source: dict[Source, list[ServedGuest]] = {}
         for served in self._list_candidates(node, policy):
             if source := identify_guest(served, node, policy):
@@ -95,7 +104,10 @@ class Access:
         return admissions
 
     def _list_candidates(self, node: str, policy: Policy) -> Sequence[ServedGuest]:
-        """Return the guests that a node might admit. One with rules only admits other hubs' guests if it knows them."""
+        """Return the guests that the node might admit, so that a large mesh needn't test every guest on every node.
+
+        A node that has rules and is no hub only admits a guest whose address it knows, or one that poses as its hub.
+        """
         if not policy.is_filtering or node in self._hubs:
             return self._fleet.guests
 
@@ -106,10 +118,12 @@ class Access:
 
     @cached_property
     def _masqueraded_guests(self) -> Sequence[ServedGuest]:
+        """The guests that were added by hand. Their packets come from their hub's address."""
         return [served for served in self._fleet.guests if not served.guest.is_from_file or not served.guest.address]
 
     @cached_property
     def _guests_by_address(self) -> Mapping[Address, Sequence[ServedGuest]]:
+        """The guests that keep their own addresses in the mesh. Two hubs may both claim one."""
         guests: dict[Address, list[ServedGuest]] = {}
         for served in self._fleet.guests:
             if served.guest.is_from_file and served.guest.address:
@@ -117,11 +131,12 @@ class Access:
         return guests
 
     def lacks_route(self, source: str, gateway: str, subnet: Network) -> bool:
-        """Return whether the node `source` is known not to send its packets for `subnet` to this gateway."""
+        """Return whether the node `source` has no route to `subnet` through this gateway. If its routes are unknown, it
+        gets the benefit of the doubt."""
         node = self._fleet.nodes.get(source)
         return node is not None and node.routes is not None and not node.routes.may_route(subnet, gateway)
 
 
 def list_unsigned_names(unsigned: str) -> list[str]:
-    """Return the names in a node's setting `unsigned`."""
+    """Return the names in a node's setting `unsigned`, which lists the nodes that it admits without an approval."""
     return sorted(set(unsigned.split(",")) - {"", "all"})

@@ -33,10 +33,10 @@ def list_running(facts: Mapping[str, Facts | None]) -> dict[str, Running]:
 
 
 def list_members(node: Running) -> list[Member]:
-    """Return the members that a node really knows.
+    """Return a node's member list, without the placeholders for the addresses that it has been told to join.
 
-    While it is alone or waits for its approval, it also lists the contacts from its token, which may be named by their
-    addresses. In a mesh with owners, those are the entries without a key.
+    It lists those while it is alone or waits for its approval, often with an address for a name. In a mesh with owners,
+    they are the entries without a key.
     """
     if not node.owners or node.unsigned == "all":
         return list(node.members)
@@ -44,6 +44,7 @@ def list_members(node: Running) -> list[Member]:
 
 
 def _is_contact(member: Member) -> bool:
+    """Return whether an entry only stands for an address to join, from which no node has ever answered."""
     return member.state == "failed" and member.address is None and member.version is None
 
 
@@ -71,8 +72,8 @@ def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member
 
 
 def list_unlisted(nodes: Iterable[Running], inventory: Inventory) -> list[Member]:
-    """Return the members that the file has forgotten. Go nodes and those that a token has admitted don't count, because
-    nobody logs in to them."""
+    """Return the members that the mesh file should list, but doesn't. It needn't list Go nodes, or nodes that a token
+    has admitted, because nobody logs in to those."""
     members = list_others(nodes, inventory.nodes)
     return [member for member in members if member.is_expected and not member.token and not member.is_go]
 
@@ -110,8 +111,10 @@ def list_unanimous_owners(owners: Iterable[OwnerEntry], nodes: Collection[Runnin
 
 
 def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
-    """Describe each owner on whom the nodes and the file disagree. Either may be out of date, so no fix copies the
-    file's whole list."""
+    """Yield a warning for each owner whom only the nodes or only the file have.
+
+    Either side may be out of date, so each fix concerns one owner, and none copies the file's whole list to the nodes.
+    """
     if not inventory.owners:
         return
     yield from describe_missing_owners(nodes, inventory)
@@ -124,6 +127,7 @@ def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterat
 
 
 def describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
+    """Yield a warning for each of the file's owners that some of the `nodes` don't have."""
     for owner in inventory.owners:
         lacking = [name for name, node in nodes.items() if owner.key not in node.owners]
         if lacking:
@@ -154,10 +158,12 @@ def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
 
 
 def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> str:
-    """Return the arguments of `wesher set` that leave only `go_names` in a node's `unsigned`, or "" if it has no other.
+    """Return the arguments of `wesher set` that remove all but the `go_names` from a node's setting `unsigned`, or ""
+    if there is nothing to remove. That setting lists the nodes that are admitted without an approval.
 
-    They never add a name, because a node has supplied both lists. The change is forced, since it may well cut off a
-    node that has taken one of the names."""
+    The arguments never add a name, because a node has supplied both lists. They include --force, since the change may
+    well cut off a node that has taken one of the names.
+    """
     surplus = [name for name in unsigned if name not in go_names]
     if not surplus:
         return ""
@@ -168,8 +174,10 @@ def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> s
 
 
 def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:
-    """Return a sentence about the first node that doesn't see another one alive, or "" if all see each other. With
-    `signers`, they must also see each other as approved by one of those."""
+    """Return a sentence about the first node that doesn't see another one alive, or "" if all see each other.
+
+    With `signers`, which are owners' keys, each must also see that one of those has approved the other.
+    """
     for name, node in nodes.items():
         alive = [member for member in node.members if member.state == "alive"]
         seen_names = {member.name.raw for member in alive if signers is None or member.signer in signers}
@@ -183,7 +191,8 @@ def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = N
 
 
 def pool_statements(nodes: Iterable[Running], owners: Sequence[bytes], net: Network) -> list[SignedStatement]:
-    """Return each statement that any of the nodes holds, once, provided that one of the `owners` has signed it."""
+    """Return the approvals, tokens and revocations that any of the nodes holds, each once. Nodes may be hostile, so a
+    statement only counts if one of the `owners` has signed it."""
     offered: list[SignedStatement] = []
     for node in nodes:
         offered += node.statements
@@ -193,7 +202,8 @@ def pool_statements(nodes: Iterable[Running], owners: Sequence[bytes], net: Netw
 
 
 def list_tokens(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
-    """Return the patterns of the tokens that aren't revoked. The `nodes` must have been asked for their statements."""
+    """Return the name patterns, such as `web*`, of the tokens that aren't revoked. The `nodes` must have been asked for
+    their signed statements."""
     if not inventory.net:
         return []
     signed = pool_statements(nodes, inventory.owner_keys, inventory.net)
@@ -201,9 +211,10 @@ def list_tokens(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
 
 
 def find_approved_keys(inventory: Inventory, facts: Mapping[str, Facts], revoked: Collection[str]) -> dict[str, bytes]:
-    """Return the keys that the running nodes claim to have, if an owner has approved them under those names.
+    """Return the public key of each running node, by name, if an owner has approved that key under that name.
 
-    The `facts` must include the statements. `revoked` has the user's own revocations, which no node can hide.
+    The `facts` must include the nodes' signed statements. `revoked` has the keys that the user has revoked from this
+    computer, which count even if every node hides the revocation.
     """
     if inventory.net is None:
         return {}

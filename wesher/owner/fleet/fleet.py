@@ -96,7 +96,8 @@ class Fleet:
 
     @cached_property
     def seen(self) -> Mapping[str, Member]:
-        """The members that any node lists, each in the most alive state in which one does. None of them is revoked."""
+        """The members that any node lists, by name, apart from revoked ones. If the nodes disagree about a member's
+        state, the most alive one counts."""
         return {member.name.raw: member for member in census.list_others(self.running.values(), known=())}
 
     @cached_property
@@ -112,12 +113,13 @@ class Fleet:
 
     @cached_property
     def unlisted(self) -> Sequence[Member]:
-        """The members that the file has forgotten."""
+        """The members that the mesh file should list, but doesn't."""
         return census.list_unlisted(self.running.values(), self.inventory)
 
     @cached_property
     def nodes(self) -> Mapping[str, NodeState]:
-        """The running nodes that have answered, and then the members without a login."""
+        """The address and policy of every node: first the running ones that have answered, and then the members without
+        a login."""
         nodes = {}
         for name, node in self.running.items():
             policy = Policy.of(self.facts[name].settings_in_force)

@@ -38,7 +38,10 @@ class GuestHistory:
 
     @classmethod
     def pool(cls, facts: Mapping[str, Facts], own_keys: Collection[bytes] = ()) -> GuestHistory:
-        """Combine the records of all nodes with the keys that the user has revoked."""
+        """Combine the records of all nodes with the keys of the guests that the user has revoked from this computer.
+
+        Each revocation is kept with the first that reports it, so that an error can name its source.
+        """
         known: dict[KnownGuest, None] = {}
         keys = dict.fromkeys(own_keys, "your own record")
         addresses: dict[Address, str] = {}
@@ -58,13 +61,15 @@ class GuestHistory:
 
     @cached_property
     def _holders_by_address(self) -> dict[Address, list[KnownGuest]]:
+        """The guests that have ever had each address."""
         holders: dict[Address, list[KnownGuest]] = {}
         for guest in self.known:
             holders.setdefault(guest.address, []).append(guest)
         return holders
 
     def find_holder(self, entry: GuestEntry) -> KnownGuest | None:
-        """Return a guest with another key that has had this one's address, unless this one has had it too."""
+        """Return a former guest that has had this guest's address under another key, or None if the address is new or
+        is the guest's own. An address isn't reused, because an offline node would still give it the old rights."""
         holders = self._holders_by_address.get(entry.address, [])
         if any(guest.public_key == entry.public_key for guest in holders):
             return None
@@ -74,9 +79,9 @@ class GuestHistory:
         return any(guest.address in net for guest in self.known)
 
     def list_unrecorded(self, node: Facts, inventory: Inventory) -> list[KnownGuest]:
-        """Return the guests that a node has yet to record.
+        """Return the guests that are missing from a node's record, so that `apply` can send them to it.
 
-        Every node records those in the file. A new or rebuilt serving node also gets all that the others remember.
+        Every node records the guests in the file. A new or rebuilt hub also gets all that the other nodes remember.
         """
         guests = set()
         for name, entry in inventory.guests.items():
@@ -86,9 +91,10 @@ class GuestHistory:
         return list(guests.difference(node.known_guests))
 
     def find_missed_revocations(self, node: Facts, inventory: Inventory) -> RetireGuests:
-        """Return the revocations that a node has yet to record.
+        """Return the request that tells a node of the guests' revocations that it has missed.
 
-        Every node gets the user's own. A serving node also gets some of those that other nodes report.
+        Every node gets those that the user has made from this computer. A hub also gets those that other nodes report,
+        as far as `_select_reported` trusts them.
         """
         keys = set(self.own_keys)
         addresses: set[Address] = set()
@@ -102,9 +108,10 @@ class GuestHistory:
         return RetireGuests(keys=tuple(keys), addresses=tuple(addresses))
 
     def _select_reported(self, node: Facts, inventory: Inventory) -> RetireGuests:
-        """Return those of the reported revocations that may be passed on to a serving node.
+        """Return those of the revocations that other nodes report which may be passed on to the hub `node`.
 
-        None concerns a key or an address in the file, because a hostile node could otherwise revoke that for good.
+        A key or an address that is still in the file is left out, because a hostile node could otherwise have a present
+        guest revoked for good. An established hub only needs the keys of guests that it has known.
         """
         entries = inventory.guests.values()
         keys = self.revoked_keys.keys() - {entry.public_key for entry in entries} - inventory.serving_keys

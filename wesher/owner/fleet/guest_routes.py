@@ -13,7 +13,7 @@ from wesher.common.wording.text import abbreviate_list
 
 
 def list_reach(file: MeshFile, hub: str) -> tuple[Network, ...]:
-    """Return the overlay net, followed by the subnets to which the hub can take its guests.
+    """Return the networks that a hub can take its guests to: the overlay net first, and then the hub's subnets.
 
     They only come from the file, because a hostile node could otherwise attract a device's other traffic.
     """
@@ -44,7 +44,8 @@ def select_guest_routes(file: MeshFile, hub: str) -> dict[str, tuple[Network, ..
 def describe_new_subnets(
     file: MeshFile, guest: str, old_routes: Sequence[Network], new_routes: Sequence[Network]
 ) -> Iterator[str]:
-    """Yield what a guest of the file can reach in the subnets that it gains, such as `port 22 of 10.1.0.0/24`."""
+    """Yield what a guest can reach in the subnets that its tunnel is about to gain a route to, such as `port 22 of
+    10.1.0.0/24`, for a plan. Both lists of routes start with the overlay net."""
     hub = file.inventory.guests[guest].via
     _overlay_net, *subnets = new_routes
     for subnet in subnets:
@@ -86,8 +87,11 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
 
 
 def _names_subnet(policy: Policy, guest: str, subnet: Network) -> bool:
-    """Return whether a rule is meant to let the guest into `subnet`. One without a destination is still of use on the
-    gateway itself, and one for `*` may only be meant for the nodes."""
+    """Return whether a rule names both the guest and a destination in `subnet`, and so is useless without a route
+    there.
+
+    Other rules aren't: one without a destination also opens the gateway itself, and one for `*` also admits nodes.
+    """
     destinations = [
         grant.target.destination for grant in policy.list_grants(FromGuest(guest)) if "*" not in grant.names
     ]
@@ -104,8 +108,11 @@ def list_gateways(file: MeshFile, subnet: Network) -> list[str]:
 
 
 def name_gateways(file: MeshFile, subnet: Network) -> str:
-    """Return the file's gateways of `subnet` as in `accept-routes`, or "" if it has none. A pattern is left out if its
-    nodes are there by name, so that no later node is trusted in advance."""
+    """Return the file's gateways of `subnet` in the form that `accept-routes` takes, such as `gw1+gw2`, or "" if it has
+    none.
+
+    If the file has both `gw*` and `gw1`, only the name is returned, so that no future node is trusted in advance.
+    """
     gateways = list_gateways(file, subnet)
     names = [gateway for gateway in gateways if not gateway.endswith("*")]
     patterns = [gateway for gateway in gateways if not any(matches([gateway], name) for name in names)]
@@ -113,7 +120,8 @@ def name_gateways(file: MeshFile, subnet: Network) -> str:
 
 
 def _list_entrances(file: MeshFile, hub: str, subnet: Network) -> list[Policy]:
-    """Return what each gateway through which the hub's guests would enter `subnet` lets into it."""
+    """Return the policy of each gateway through which the hub's guests would enter `subnet`, reduced to its rules for
+    that subnet. The list is empty if the hub has no route there."""
     hub_policy = file.select_policy(hub)
     if subnet in hub_policy.subnets:  # the hub then asks no other gateway
         return [hub_policy.restrict_to(subnet)]

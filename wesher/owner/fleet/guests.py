@@ -65,7 +65,8 @@ def find_expiry_problem(inventory: Inventory, node: Facts) -> str:
 
 
 def make_request(file: MeshFile, node: str) -> ServeGuests:
-    """Return what the file has this node serve."""
+    """Return the request that tells a node which guests to serve according to the file, and on which network and port.
+    A node that is no hub is told to serve none."""
     inventory = file.inventory
     if node not in inventory.guest_nets:
         return ServeGuests(net=None)
@@ -79,7 +80,8 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
 
 
 def to_guest(name: str, entry: GuestEntry) -> Guest:
-    """Return a guest of the file in the form in which a node serves it, but with an empty `reach`."""
+    """Return a guest of the file in the form in which a hub is told of it. The caller fills in `reach`, the networks
+    that its tunnel leads to."""
     return Guest(
         name=Name(name),
         reach=(),
@@ -97,7 +99,11 @@ def can_have_guests(inventory: Inventory) -> bool:
 
 
 def find_heir(inventory: Inventory, node: Facts) -> str:
-    """Return the other node to which the file gives the guest-key that this one has, or "" if there is none."""
+    """Return the node that takes over from this hub, or "" if none does.
+
+    A hub is replaced by giving its guest-key, the WireGuard key by which the devices know it, to another node in the
+    file.
+    """
     interface = node.guest_interface
     if interface is None or not interface.is_from_file:
         return ""

@@ -70,7 +70,8 @@ class MemberState:
 
     @property
     def label(self) -> str:
-        """The pattern of the token that has admitted the member, or else its name. It is safe to show."""
+        """The name under which tables group the member: the pattern of the token that has admitted it, such as `web*`,
+        or else its own name. It is safe to show."""
         token = self.member.token
         return f"{Name(token.raw[:-1])}*" if token else str(self.member.name)
 
@@ -92,7 +93,8 @@ class MemberState:
     def infer_policy(self, file: MeshFile) -> Policy | None:
         """Return the policy that the member runs with, or None if its report doesn't reveal that.
 
-        A digest only does so in two cases: the member follows the file, or it is wide open.
+        A member only reports a hash of its rules. So we know them in two cases: the hash equals that of the file's
+        rules, or the member says that it is wide open, which means that it has none.
         """
         # With a different `unsigned`, a stranger might use a name in the rules. With different `accept-routes`, a
         # stranger might use a guest's address.
@@ -113,7 +115,8 @@ class MemberState:
 def list_members_without_login(
     inventory: Inventory, nodes: Collection[Running], logins: Collection[str]
 ) -> dict[str, Member]:
-    """Return them by name. One that is in the file, but that no node knows, has the state "absent"."""
+    """Return the members that we can't log in to, by name. One that is in the file, but that no node knows, has the
+    state "absent"."""
     members = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
     for member in census.list_others(nodes, logins):
         members[member.name.raw] = member
@@ -138,7 +141,8 @@ class MemberJudge:
         self._current_owners = census.list_unanimous_owners(inventory.owners, nodes)
 
     def assess(self, member: Member, answer: AskedMember | None) -> MemberState:
-        """Return the state of a member, whether or not it has answered."""
+        """Compare a member's `answer` about its rules and owners with the file. The answer is None if none has
+        arrived."""
         name = member.name.raw
         inventory = self._file.inventory
         wanted = self._file.select_policy(name)
@@ -183,7 +187,8 @@ class MemberJudge:
         )
 
     def _explain_silence(self, member: Member, answer: AskedMember | None) -> Silence:
-        """Return why a member has reported no rules. If there is an `answer`, it says that the member is offline."""
+        """Return why a member has reported no rules. An `answer` without rules comes from the node that we had ask it,
+        and means that it is offline."""
         if not self._nodes:
             return Silence.UNASKED
         if member.is_go:
@@ -211,6 +216,7 @@ def _find_differing_setting(wanted: Policy, reported: ReportedRules) -> str | No
 
 
 def _read_accepted(reported: ReportedRules) -> tuple[AcceptedSubnet, ...]:
+    """Return a member's reported accept-routes in the form that `Policy` takes."""
     routes = []
     for route in reported.accept_routes:
         routes.append(AcceptedSubnet(route.subnet, tuple(name.raw for name in route.gateways)))
@@ -218,7 +224,11 @@ def _read_accepted(reported: ReportedRules) -> tuple[AcceptedSubnet, ...]:
 
 
 def _list_guest_gateways(policy: Policy) -> dict[Network, set[str]]:
-    """Return the accepted subnets that hold guests, each with the nodes that can send as those."""
+    """Return each accepted subnet that holds guests, with the gateways that the policy trusts for it.
+
+    A gateway can send from any guest's address. So a member that trusts other gateways than the file says would give
+    the guests' rights to the wrong nodes.
+    """
     gateways_by_subnet = {}
     for subnet, gateways in policy.accepted:
         if subnet in policy.guest_nets:

@@ -87,9 +87,10 @@ class Closing:
         self.still_open_nodes.append(name)
 
     def _ask_for_review(self, host: Host) -> tuple[Apply, Sequence[str]]:
-        """Return the request that closes the node, and its warnings. Raises HostError if it refuses.
+        """Have the node check the change that only takes access away. Return the request that makes it, and the node's
+        warnings. Raises HostError if the node refuses.
 
-        The settings are read afresh, because older ones could reopen what a colleague has just closed.
+        Its settings are read afresh, because older ones could reopen what a colleague has just closed.
         """
         node = read_roots_facts(host)
         changes = {change.option.env_var: change.new for change in self._plan_node(node).change.changes}

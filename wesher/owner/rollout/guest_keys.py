@@ -100,7 +100,8 @@ class GuestKeys:
 
 
 def recommend_new_key(inventory: Inventory, names: Collection[str], holder: str) -> Iterator[str]:
-    """Yield the advice for each of these nodes that serves guests, now that a `holder` of its key is locked out."""
+    """Yield the advice to replace the guest-key of each of these nodes that is a hub, because the `holder`, a node or
+    an owner who is being locked out, may have a copy of it."""
     for name in names:
         if inventory.list_guests_of(name):
             yield (

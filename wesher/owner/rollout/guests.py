@@ -24,8 +24,10 @@ from wesher.owner.views.plan import describe_waiting
 
 
 def send_step(session: Session, step: steps.Step) -> list[str]:
-    """Send the nodes their requests, even if they have failed otherwise. Return those that have carried them out, and
-    set the others aside."""
+    """Send the nodes their requests of one step, and return those that have carried them out. The others are set aside.
+
+    A node that has failed before is tried too, because a step may take access away.
+    """
 
     def send(host: Host) -> None:
         with terminal.track(host.name, step.activity):
@@ -66,7 +68,8 @@ class Hubs:
         self.waiting = dict(plan.waiting)
 
     def obtain_keys(self, keys: GuestKeys) -> None:
-        """Get the private keys that hubs lack, which may take the passphrase, and encrypt each for its recipient."""
+        """Get the private guest-keys that hubs lack, and encrypt each for the hub that needs it. Opening our copy of
+        one may take the user's passphrase. A hub whose key we can't get is added to `waiting`."""
         for name, node_key in self._plan.recipients.items():
             hub = self._plan.hubs[name]
             sources = self._plan.fleet.facts if hub.may_fetch_key else {}

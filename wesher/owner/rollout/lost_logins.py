@@ -62,7 +62,8 @@ def _find_local_node(hosts: Mapping[str, Host]) -> str:
 
 
 def _find_jump_node(host: Host, hosts: Mapping[str, Host]) -> str:
-    """Return the node that is the last jump host, and so resolves the name, or ""."""
+    """Return the node that is the last jump host on the way to `host`, and so resolves its name. Return "" if that jump
+    host is no node."""
     # This strips all earlier hops, the user and the port.
     last_hop = re.sub(r".*[,@]|:\d+$", "", host.configuration.get("proxyjump", ""))
     for name, other in hosts.items():

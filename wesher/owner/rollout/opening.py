@@ -16,8 +16,11 @@ def confirm_opening_to_guests(names: Sequence[str], consented: Collection[str], 
 def confirm_opening(
     names: Sequence[str], consented: Collection[str], problem: str, *, yes: bool, who: str = "every node"
 ) -> None:
-    """Raise CommandError unless the user agrees to these nodes having no filter. The `consented` ones were passed to
-    --open. --yes is no consent here: it only means not to ask."""
+    """Raise CommandError unless the user agrees to leave every port of these nodes open to `who`.
+
+    The `consented` nodes were passed to --open, and we ask about the others, stating the `problem`. --yes is no consent
+    here: it only means not to ask.
+    """
     unconfirmed = [name for name in names if name not in consented]
     if not unconfirmed:
         return

@@ -65,10 +65,11 @@ class Rollout:
 
     @classmethod
     def prepare(cls, project: Project, session: Session, file: MeshFile, selection: Selection, scope: Scope) -> Rollout:
-        """Log in, and plan for those of the chosen nodes that we reach.
+        """Log in, and return a rollout with the plan for the selected nodes. One that we can't log in to is left out,
+        with a warning.
 
-        Raises CommandError if an assertion in the file matches no node, or if editing some guests would cut off
-        another.
+        Raises CommandError if an assertion in the file matches no node, or if a command that edits some guests would
+        also cut off another.
         """
         # The nodes that weren't chosen are needed too, because the change may break their tunnels.
         session.log_in(list_logins(file.inventory))
@@ -103,16 +104,18 @@ class Rollout:
         cut_off: Sequence[str] = (),
         outdated: Mapping[str, Collection[str]] = {},
     ) -> Rollout:
-        """Like `prepare`, for just the nodes on which the edit from the `old` file to the `new` one has any effect.
+        """Return a rollout for an edit that a command such as `guest add` makes, from the `old` file to the `new` one.
+        It only covers the nodes whose settings or guests the edit changes.
 
-        `outdated` has further nodes, each with the guests that it still admits although neither file has them.
+        `cut_off` has the values of --cut-off. `outdated` adds nodes that an interrupted run has missed, each with the
+        deleted guests that it still admits.
         """
         old_guests = old.inventory.guests
         new_guests = new.inventory.guests
         all_guests = {**old_guests, **new_guests}
         edited_guests = [name for name in all_guests if old_guests.get(name) != new_guests.get(name)]
         affected_nodes = {*outdated, *(all_guests[name].via for name in edited_guests)}
-        edited_guests += {name for names in outdated.values() for name in names}
+        edited_guests += {name for names in outdated.values() for name in names}  # this run finishes their removal
 
         def is_affected(node: str) -> bool:
             return node in affected_nodes or old.select(node) != new.select(node)
@@ -217,7 +220,8 @@ class Rollout:
         require_in_force(plan.fleet.members)
 
     def _withdraw(self) -> _Withdrawal:
-        """Take from the guests whatever the file doesn't give them, on their hubs and in their exits."""
+        """Have the hubs and exit nodes take from the guests whatever the file doesn't give them, and return where that
+        is done and where it isn't. A guest that carries one of our logins keeps its rights for now."""
         plan = self.plan
         done: list[str] = []
         unfinished = [name for name, hub in plan.hubs.items() if plan.spared[name] or hub.expiry_problem]
@@ -259,15 +263,18 @@ class Rollout:
         self._close_and_raise(error, closing, self._withdraw())
 
     def _plan_closing(self) -> Closing:
-        """Plan how to take access away on the chosen nodes that haven't got their new settings."""
+        """Plan the fallback, which only takes access away, for the chosen nodes that haven't got their new settings."""
         closing = Closing(self.session, self.plan.guard, partial(predict_settings, self.plan.file))
         pending = [name for name in self.selection.chosen if name in self.facts and name not in self.applied]
         closing.plan(self.facts[name] for name in pending)
         return closing
 
     def _close_and_raise(self, error: CommandError, closing: Closing, withdrawal: _Withdrawal) -> NoReturn:
-        """Carry out the `closing`, and raise the `error` with a note of where access has been taken away and where
-        something may still be open. The guests' `withdrawal` has been made already."""
+        """Finish a rollout that has failed: take access away on the nodes as `closing` has planned, and raise the
+        `error` with a note of where that has worked and where something may still be open.
+
+        `withdrawal` is the result of doing the same for the guests, which has happened already.
+        """
         closed = [*withdrawal.done, *closing.carry_out()]
 
         unknown = [name for name in self.selection.chosen if name not in self.facts]
@@ -288,8 +295,8 @@ def select_affected(inventory: Inventory, is_affected: Callable[[str], bool]) ->
 
 
 def _refuse_to_cut_off_others(plan: Plan) -> None:
-    """Raise CommandError if a plan for some guests would also cut off another one that the file lacks, and that isn't
-    revoked. A colleague may have just added it."""
+    """Raise CommandError if a command that edits some guests would also cut off another guest, only because this copy
+    of the file lacks it. A colleague may have just added that one."""
     for node, hub in plan.hubs.items():
         for guest in hub.missing:
             # An interrupted `guest add` leaves a key behind that no device has ever used.

@@ -38,7 +38,8 @@ class Trials:
         local = [name for name in self.plan.settable if session.hosts[name].login.is_local]
         remote = [name for name in self.plan.settable if name not in local]
 
-        # Each turn is chosen once the last is over, since nodes may have gone offline.
+        # Nodes of one rank form a stage, which must have its turns before the next. Each turn is only chosen once the
+        # last is over, since nodes may have gone offline meanwhile.
         waiting = sorted(remote, key=self._rank)
         turn_count = 0
         while waiting:

@@ -30,9 +30,11 @@ hours."""
 def check_members(
     session: Session, file: MeshFile, nodes: Mapping[str, Running], members: Sequence[Member], waived: Sequence[str]
 ) -> list[MemberState]:
-    """Have the running `nodes` ask these `members`, and compare the answers with the file.
+    """Have the running `nodes` ask these `members`, which have no login, for their rules, and compare the answers with
+    the file.
 
-    A member that matches one of the `waived` patterns is asked too, but we don't wait for its answer.
+    `waived` are the patterns of --allow-drift. A member that matches one is asked too, but we don't wait for its
+    answer.
     """
     if not members:
         return []
@@ -47,8 +49,11 @@ def check_members(
 
 
 def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, skipped: Collection[str]) -> list[Name]:
-    """Return the members that say they don't have this `owner`, apart from the `nodes` and the `skipped` names. Each is
-    asked only once."""
+    """Return the members without a login that say they don't trust this `owner`, and so would ignore what that key
+    signs.
+
+    The running `nodes` ask each of them once, apart from the `skipped` names. One that doesn't answer isn't returned.
+    """
     members = census.list_others(nodes.values(), {*nodes, *skipped})
     asked = {member.name for member in members if can_answer(member)}
     answers = _Inquiry(session, nodes, asked, awaited=set()).run()

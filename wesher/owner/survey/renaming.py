@@ -58,7 +58,8 @@ def check_rename(session: Session, file: MeshFile, old: str, new: str, other_nod
 
 
 def _is_on_the_way(host: Host, *, to: Host) -> bool:
-    """Return whether `host` is this computer, or a jump host of our login `to` another."""
+    """Return whether our login `to` another host starts at `host`, because that is this computer or its jump host. The
+    other's rules then judge the login by the name of `host`."""
     proxy_words = re.split(r"[^\w.-]+", to.proxy)
     return host.login.is_local or host.name in proxy_words or host.login.host in proxy_words
 
@@ -75,7 +76,8 @@ def _describe_section_changes(file: MeshFile, old: str, new: str) -> Iterator[st
 
 
 def _describe_losses(other_nodes: Mapping[str, Running], old: str, new: str) -> Iterator[str]:
-    """Yield a note for all that the rules in force open only to the old name, and one on the routes that need it."""
+    """Yield a note for each port that the other nodes' rules open to the old name but not to the new one. A last note
+    lists the nodes that only trust the old name as a gateway."""
     routed_nodes = []
     for name, node in other_nodes.items():
         policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes or ""}))

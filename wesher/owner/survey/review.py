@@ -32,10 +32,11 @@ def make_plan(
     *,
     only_reads: bool = False,
 ) -> Plan:
-    """Return the reviewed plan for the `chosen` nodes, to which the session has logged in, and show its warnings.
+    """Return the plan for the `chosen` nodes, to which the session has logged in, once each has reviewed its part, and
+    show the plan's warnings.
 
-    A node that objects is set aside in the session. Raises CommandError if an assertion in the file matches no node. A
-    plan that `only_reads` is cheaper to make, but can't be rolled out.
+    A node that objects is set aside in the session. With `only_reads`, the nodes give shorter answers, which suffice to
+    show the plan but not to carry it out. Raises CommandError if an assertion in the file matches no node.
     """
     # Any node may know of a guest's revocation.
     asked = list(session.hosts if file.inventory.guest_nets else selection.logins)
@@ -75,6 +76,7 @@ def review(session: Session, plan: Plan) -> Plan:
         session.add_failure(name, HostError(*dict.fromkeys(map(str, lockouts))))
 
     def ask(host: Host) -> protocol.Plan:
+        """Return the node's review of its new settings. Raises HostError if it has settings that we can't read."""
         answer = host.ask(plan.requests[host.name], protocol.Plan, TEST_TIMEOUT_S)
         present = Settings(dict(answer.present))
         # Rules that we can't read may be replaced, but not simply dropped.

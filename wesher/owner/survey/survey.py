@@ -72,8 +72,8 @@ def read_all_facts(session: Session, inventory: Inventory, names: Collection[str
 
 
 def read_running_facts(session: Session, inventory: Inventory) -> dict[str, Facts]:
-    """Like `read_all_facts` for the session's hosts, but also set aside those on which this mesh's node isn't
-    running."""
+    """Return the facts of the session's hosts, for a command that only reads. Any host on which this mesh's node isn't
+    running is set aside."""
     facts = {}
     for name, node in read_all_facts(session, inventory, session.hosts).items():
         try:
@@ -89,9 +89,10 @@ def read_running_facts(session: Session, inventory: Inventory) -> dict[str, Fact
 def survey(
     project: Project, session: Session, file: MeshFile, selection: Selection, facts: Mapping[str, Facts]
 ) -> Fleet:
-    """Return the fleet of which the nodes have given these `facts`, after asking the selected members without a login.
+    """Return the fleet that these `facts` of the nodes describe. The selected members without a login are asked for
+    their rules here.
 
-    Raises CommandError if a word of the `selection` matches nothing.
+    Raises CommandError if a name or pattern that the user has typed matches nothing.
     """
     inventory = file.inventory
     logins = list_logins(inventory)
@@ -117,6 +118,8 @@ def survey(
 
 
 def _read_own_records(project: Project, inventory: Inventory) -> OwnRecords:
+    """Return what this computer has on record about the mesh: its logins, the user's revocations, and its copies of the
+    hubs' keys."""
     copies = KeyCopies.find(project.key, inventory)
     return OwnRecords(
         logins=list_logins(inventory).keys(),
@@ -166,11 +169,13 @@ def add_public_addresses(session: Session, fleet: Fleet) -> Fleet:
 
 
 def add_other_members(session: Session, fleet: Fleet) -> Fleet:
-    """Return the fleet with the members without a login that weren't selected. Nobody waits for a silent one."""
+    """Return the fleet with the routes of the members without a login that the user hasn't asked about. `access` needs
+    those to tell who can reach a subnet."""
     asked = {state.name for state in fleet.members}
     members = list_members_without_login(fleet.inventory, fleet.running.values(), fleet.own.logins)
     others = [member for name, member in members.items() if name not in asked]
-    return replace(fleet, other_members=check_members(session, fleet.file, fleet.running, others, waived=["*"]))
+    states = check_members(session, fleet.file, fleet.running, others, waived=["*"])  # ask all, but wait for none
+    return replace(fleet, other_members=states)
 
 
 def add_health(session: Session, fleet: Fleet, selection: Selection) -> Fleet:
@@ -195,10 +200,11 @@ def survey_health(
     selection: Selection,
     restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
 ) -> Fleet:
-    """Log in, and return the fleet as `status` and `report` show it. `restrict` filters the nodes' facts first.
+    """Log in, and return the fleet as `status` and `report` show it. The report passes `restrict`, to bound what a
+    hostile node can put on its page.
 
-    A chosen node that fails is among the fleet's `failures`. Raises CommandError if any other does. We log in to such
-    nodes if the `selection` only has members without a login, in order to ask about those.
+    The failure of a node that the user has asked about is part of the result. If the user has only asked about members
+    without a login, we log in to other nodes to reach them, and raise CommandError if one of those fails.
     """
     with project.open_session() as session:
         session.log_in(selection.logins)

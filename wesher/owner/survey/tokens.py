@@ -31,16 +31,18 @@ class Inviter:
     at: str = ""
 
     def fetch(self, session: Session, key: OwnerKey, file: MeshFile, nodes: Mapping[str, Running]) -> Invitation:
-        """Return an invitation with the cluster key and the contacts from one of the `nodes`. Raises CommandError if
-        none supplies them, or if the file's owners are out of date.
+        """Have one of the `nodes` make an invitation, which has the cluster key and the addresses to join. Approved,
+        public nodes are asked first.
 
-        The node may be hostile, so the fields of its answer that the owner decides are overwritten.
+        The node may be hostile, so the fields that the owner decides are overwritten. Raises CommandError if no node
+        answers, or if the file's owners are out of date.
         """
         inventory = file.inventory
         require_current_owners(nodes, inventory)
         record = key.read_record(inventory.net) if inventory.net else OwnerRecord()
 
         def ask(host: Host) -> Invitation:
+            """Return the node's invitation, with the best public address that we know for that node."""
             at = self.at or host.public_address or record.find_contact(encode_key(nodes[host.name].public_key or b""))
             invitation = _request_invitation(host, at)
             _check_ports(invitation, file.select(host.name))
