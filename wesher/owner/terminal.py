@@ -1,7 +1,7 @@
 """Everything that the user of wesher-owner sees or types.
 
-rich passes escape sequences through and obeys [markup], so all text is cleaned here, and markup is off. Any command in
-the text also gets the user's --file and --key here (invocation.py).
+A node's text may have escape sequences, so all text is cleaned here, and rich's [markup] is off. Any command in the
+text also gets the user's --file and --key here (invocation.py).
 
 What a node has said is held back until `show_remarks`, which a command that signs only reaches after its last question.
 Otherwise a node could pose a harmless question of its own, and let the answer fall on the real one.
@@ -19,19 +19,16 @@ import textwrap
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import zip_longest
 from typing import Final, NamedTuple, TextIO
 
-import rich.table
-from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-from rich.text import Text
 
 from wesher.common.output.messages import CommandError
 from wesher.common.output.screen import format_prose, has_colours, is_animated, measure_width, paint_labels
-from wesher.common.wording.text import Span, abbreviate_list, fold, replace_unprintable, shorten, wrap
+from wesher.common.wording.text import Colour, Span, abbreviate_list, fold, replace_unprintable, shorten, wrap
 from wesher.owner.invocation import adapt_commands
+from wesher.owner.tables import format_table
 
 MAX_REMARKS: Final = 24  # per node and occasion
 _MAX_REMARK_CHARS: Final = 1000
@@ -177,13 +174,11 @@ def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
             print(format_prose(_prepare(part, stream).rstrip(), stream), file=stream)
         elif isinstance(part, Verbatim):
             stream.writelines(f"{_prepare(line, stream).rstrip()}\n" for line in part.lines)
-        elif part.rows and measure_width(stream) is None and not has_colours(stream):
-            stream.writelines(_align(part, stream))
         elif part.rows:
-            console = _make_console(stream)
-            with console.capture() as capture:
-                console.print(_render(part, stream))
-            stream.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
+            rows = [[_prepare_cell(cell, stream) for cell in row] for row in part.rows]
+            if part.headings:
+                rows.insert(0, [_prepare_cell(Span(heading, Colour.HEADING), stream) for heading in part.headings])
+            stream.writelines(f"{line}\n" for line in format_table(rows, measure_width(stream)))
     stream.flush()
 
 
@@ -195,49 +190,11 @@ def _prepare(text: str, stream: TextIO) -> str:
     return text.encode(encoding, "replace").decode(encoding)
 
 
-def _make_console(stream: TextIO) -> Console:
-    """Return a console of rich that prints text literally, and that only folds lines on a terminal."""
-    return Console(
-        file=stream,
-        force_terminal=stream.isatty(),
-        color_system="auto" if has_colours(stream) else None,
-        width=measure_width(stream) or _LOG_WIDTH_CHARS,
-        height=shutil.get_terminal_size().lines,  # without it, rich takes any dumb terminal to have 80 columns
-        markup=False,
-        emoji=False,
-        highlight=False,
-    )
-
-
-def _align(table: Table, stream: TextIO) -> Iterator[str]:
-    """Yield the lines of a table that is neither folded nor coloured. rich would take seconds for a large mesh's."""
-    rows = [table.headings, *table.rows] if table.headings else table.rows
-    texts = [[_prepare(cell.text if isinstance(cell, Span) else str(cell), stream) for cell in row] for row in rows]
-    widths = [max(map(cell_len, column)) for column in zip_longest(*(row[:-1] for row in texts), fillvalue="")]
-    for *cells, last_cell in texts:
-        padded_cells = [set_cell_size(cell, width) for cell, width in zip(cells, widths, strict=False)]
-        yield "  ".join((*padded_cells, last_cell)).rstrip() + "\n"
-
-
-def _render(table: Table, stream: TextIO) -> rich.table.Table:
-    """Convert a table for rich.
-
-    A long cell folds within its column, so it is never cut short, and can't start a line as another node.
-    """
-    rendered = rich.table.Table(box=None, pad_edge=False, show_header=bool(table.headings))
-    headings = table.headings or [""] * len(table.rows[0])
-    for heading in headings:
-        rendered.add_column(heading, overflow="fold")
-    for row in table.rows:
-        rendered.add_row(*(_render_cell(cell, stream) for cell in row))
-    return rendered
-
-
-def _render_cell(cell: object, stream: TextIO) -> Text:
+def _prepare_cell(cell: object, stream: TextIO) -> Span:
+    """Return a table's cell with its text prepared, and with its colour only if the stream shows colours."""
     if not isinstance(cell, Span):
         cell = Span(str(cell))
-    text, colour = cell
-    return Text(_prepare(text, stream), style=colour or "")
+    return Span(_prepare(cell.text, stream), cell.colour if has_colours(stream) else None)
 
 
 # --- Progress
@@ -272,11 +229,21 @@ class _Steps:
 
 
 def _make_progress() -> Progress:
+    console = Console(
+        file=sys.stderr,
+        force_terminal=sys.stderr.isatty(),
+        color_system="auto" if has_colours(sys.stderr) else None,
+        width=measure_width(sys.stderr) or _LOG_WIDTH_CHARS,
+        height=shutil.get_terminal_size().lines,  # without it, rich takes any dumb terminal to have 80 columns
+        markup=False,
+        emoji=False,
+        highlight=False,
+    )
     return Progress(
         SpinnerColumn("line"),
         TextColumn("{task.description}", markup=False),
         TimeElapsedColumn(),
-        console=_make_console(sys.stderr),
+        console=console,
         transient=True,
         redirect_stdout=False,
         refresh_per_second=4,

@@ -27,6 +27,7 @@ from typing import Any, Final
 from fleet_model import GUEST_NET, HUB, NET, OWNER, Fleet, make_key
 
 from wesher.common.admission.encoding import encode_key
+from wesher.owner import terminal
 from wesher.owner.main import run_command
 
 COMMANDS: Final = {
@@ -82,6 +83,8 @@ def measure(names: Sequence[str], text: str, words: str) -> dict[str, float]:
     for cached in gc.get_objects():  # making the scripted nodes has parsed the file too
         if isinstance(cached, _lru_cache_wrapper):
             cached.cache_clear()
+
+    terminal.measure_width = lambda _: 120  # fold the tables, as a terminal makes it do
 
     began_s = time.process_time()
     with open("output", "w") as output, redirect_stdout(output), redirect_stderr(output):

@@ -83,8 +83,6 @@ def abbreviate_list(texts: Sequence[object], limit: int = 8, separator: str = ",
 
 
 class Colour(StrEnum):
-    """The values are rich's names."""
-
     HEADING = "bold"
     WRONG = "red"
     DOUBTFUL = "yellow"

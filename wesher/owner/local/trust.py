@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, ip_network
@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.expiry import describe_term, is_extended
 from wesher.common.config.options import Contact
+from wesher.common.config.patterns import NameIndex
 from wesher.common.host.files import read_text, write_file
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint, matches
@@ -216,16 +217,12 @@ def _locate_keys(inventory: Inventory) -> dict[bytes, str]:
 
 def list_regrouped(old: Inventory, new: Inventory, groups: Iterable[str] = ()) -> Iterator[Difference]:
     """Yield those of the `groups`, or by default of all, whose new members match other devices than the old ones."""
-    devices = (*new.nodes, *new.guests)
+    devices = NameIndex((*new.nodes, *new.guests))
     for group in groups or {**old.groups, **new.groups}:
-        before = _join_matching(old.groups.get(group, ()), devices)
-        after = _join_matching(new.groups.get(group, ()), devices)
+        before = ", ".join(devices.select(old.groups.get(group, ())))
+        after = ", ".join(devices.select(new.groups.get(group, ())))
         if before != after:
             yield Difference(f"devices in {group}", before or "-", after or "-")
-
-
-def _join_matching(patterns: Collection[str], names: Iterable[str]) -> str:
-    return ", ".join(name for name in names if matches(patterns, name))
 
 
 def _compare(label: str, old: Mapping[str, object], new: Mapping[str, object]) -> Iterator[Difference]:
