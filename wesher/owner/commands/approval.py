@@ -95,7 +95,8 @@ def _find_keys(signing: Signing, name: str, fingerprint: str, address: Address) 
 
 
 def _describe_preparations(file: MeshFile, name: str, address: Address | None) -> Iterator[str]:
-    """Yield the lines that say what to set on a node before it is approved: the file's settings, and any `address`."""
+    """Yield the lines that tell the user what must be set on the node before it is approved, since we can't log in to
+    set it: the file's settings, and the `address` if there is one."""
     settings = file.select(name)
     arguments = [f"{BY_VARIABLE[variable].name}={value}" for variable, value in settings.items() if value]
     if address:

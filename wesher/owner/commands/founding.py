@@ -103,8 +103,11 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
 
 
 def _inspect(host: Host) -> Facts | None:
-    """Return the host's facts, or None if wesher isn't installed. A node that is in a mesh already keeps its name, so
-    this raises HostError if the user has typed another."""
+    """Return the host's facts, or None if wesher isn't installed.
+
+    `init` doesn't rename a node that is in a mesh already, so this raises HostError if the user has typed another name
+    for it.
+    """
     facts = inspect_host(host)
     if facts and facts.running and _is_in_mesh(facts.running):
         check_name(host, facts)
@@ -117,8 +120,11 @@ def _is_in_mesh(node: Running) -> bool:
 
 
 def _collect_owners(project: Project, inventory: Inventory, nodes: Mapping[str, Running]) -> list[OwnerEntry]:
-    """Return the file's owners, and any others that the nodes have apart from the user. Raises CommandError if a node
-    or the file has owners and the user isn't among them, or if the user doesn't trust the others."""
+    """Return the owners that the mesh is to have, apart from a key that the user has yet to add: those in the file, and
+    any others that the nodes report, which the user has to confirm.
+
+    Raises CommandError if a node or the file has owners and the user isn't among them, or if the user declines.
+    """
     own_key = project.key.read_public().key if project.key.exists else None
     owners_by_holder = {name: node.owners for name, node in nodes.items()}
     owners_by_holder[project.path] = inventory.owner_keys

@@ -27,7 +27,13 @@ from wesher.owner.rollout import stepwise
 from wesher.owner.rollout.guest_keys import GuestKeys, recommend_new_key
 from wesher.owner.rollout.ownership import add_as_first_owner, add_to_nodes, drop_from_nodes, hand_over
 from wesher.owner.rollout.signing import Signing, check_is_owner, require_net
-from wesher.owner.rollout.succession import approve_again, describe_removal, open_succession, revoke_again, sign_anew
+from wesher.owner.rollout.succession import (
+    approve_again,
+    format_removal_arguments,
+    open_succession,
+    revoke_again,
+    sign_anew,
+)
 from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.survey.hosts import survey_mesh
 from wesher.owner.terminal import noting
@@ -61,7 +67,8 @@ def _list_out_of_reach(nodes: Mapping[str, Running], inventory: Inventory) -> li
 
 
 def _list_unsigned_warnings(nodes: Mapping[str, Running]) -> list[str]:
-    """Return a warning if any node accepts some names without an approval."""
+    """Return a warning if any node has the setting `unsigned`, which admits some names without an owner's approval. A
+    former owner could come back under such a name."""
     names = [name for name, node in nodes.items() if node.unsigned]
     if not names:
         return []
@@ -164,6 +171,7 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
         drop_leaver = partial(Editor.drop_owner, key=leaver.key)
         new_inventory = project.read_trusted(drop_leaver).inventory
 
+        # Sign again what only the leaver has signed. `lapsing` are the approvals that can't safely be renewed.
         signing = open_succession(project.key, leaver, new_inventory, nodes)
         leavers_statements = Statements(pool_statements(nodes.values(), [leaver.key], signing.ledger.net))
         revoke_again(signing, leaver, leavers_statements)
@@ -188,7 +196,9 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
     project.edit(drop_leaver)
     terminal.show(f"{leaver} is no longer an owner of {abbreviate_list(list(nodes))}. Remove their ssh access too.")
     terminal.show(*recommend_new_key(new_inventory, new_inventory.guest_nets, "The removed owner"))
-    _report_remaining_work(nodes, new_inventory, describe_removal(leaver.key), command=f"remove {leaver.fingerprint}")
+    _report_remaining_work(
+        nodes, new_inventory, format_removal_arguments(leaver.key), command=f"remove {leaver.fingerprint}"
+    )
 
 
 def _find_owner(owners: Sequence[OwnerEntry], word: str) -> OwnerEntry:
@@ -232,7 +242,8 @@ def _describe_lapsing_approvals(
 def _describe_unreachable_members(
     nodes: Mapping[str, Running], leaver: OwnerEntry, inventory: Inventory
 ) -> Iterator[str]:
-    """Yield the lines about what the removal means for the members that aren't among the `nodes`."""
+    """Yield the warnings about the members that we haven't logged in to, and whose owners we therefore can't change.
+    They keep trusting the `leaver`, the owner who is being removed, and may lose their tunnels."""
     missed = _list_out_of_reach(nodes, inventory)
     if missed:
         yield f"These members cannot be updated, and keep obeying the removed key if they have it: {', '.join(missed)}"
@@ -241,7 +252,7 @@ def _describe_unreachable_members(
     at_risk = [str(member.name) for member in members if member.signer == leaver.key and not member.token]
     if at_risk:
         yield f"These use that owner's certificate, and are cut off unless they switch to yours: {', '.join(at_risk)}"
-        yield f"Once you have approved one, that takes: sudo wesher set {describe_removal(leaver.key)}"
+        yield f"Once you have approved one, that takes: sudo wesher set {format_removal_arguments(leaver.key)}"
 
 
 # --- owners replace
@@ -263,6 +274,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         nodes = _check_replaceable(project, session, chosen)
         _confirm_replacement(nodes, inventory, yes=yes)
 
+        # Add the new owner next to the old ones, sign everything again with its key, and only then drop the old ones.
         new_key = project.key.successor
         new_owner = _make_successor(new_key)
         former_statements = Statements(pool_statements(nodes.values(), inventory.owner_keys, net))
@@ -369,7 +381,8 @@ def _make_successor(key: OwnerKey) -> OwnerEntry:
 
 
 def _describe_lockout(new_owner: OwnerEntry) -> str:
-    """Return the advice for when a thief keeps the replacement from finishing."""
+    """Return the command that locks out a thief who has the old key, in case they keep the replacement from
+    finishing."""
     return (
         "If an attacker is interfering, first lock them out. That interrupts the tunnels, and makes the nodes forget "
         "every revocation, so name only the nodes to keep when you repeat this command:\n"

@@ -74,7 +74,9 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         terminal.show(*recommend_new_key(inventory, revocation.revoked_nodes, "Whoever had root there"))
 
         revocation.require_complete()
-        if revocation.guests.guests and not _forget_revoked_guests(project, session, revocation.guests, cut_off):
+        if revocation.guest_revocation.guests and not _forget_revoked_guests(
+            project, session, revocation.guest_revocation, cut_off
+        ):
             terminal.show(_TIDY_UP_HINT)
 
 
@@ -140,15 +142,17 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         revocation.confirm(consent)
         revocation.cut_off_guests()
         revocation.sign()
-        if witnesses := revocation.list_lasting_logins():  # without any, the delivery needs the removed nodes' tunnels
-            departure.stop_unheard(departure.list_reached_through_mesh(), witnesses)
+        # The delivery would end a login that runs through the mesh, so stop such nodes first. Don't do that if all our
+        # other logins depend on the removed nodes, because the revocation could then not be delivered.
+        if observers := revocation.list_unaffected_nodes():
+            departure.stop_without_answer(departure.list_reached_through_mesh(), observers)
         revocation.deliver()
         departure.stop_rest()
 
         for name in revocation.node_words:
             _drop_node(project, departure, name)
         try:
-            if guests or revocation.guests.guests:
+            if guests or revocation.guest_revocation.guests:
                 _tidy_up(revocation, file, expected_file, guests, yes=yes)
         finally:  # a device that may still have access matters more than an error in tidying up
             revocation.require_complete()
@@ -169,7 +173,7 @@ def _remove_without_owners(project: Project, departure: Departure, names: Sequen
     consent.require(f"Remove {listed} from the mesh?")
 
     if through_mesh := departure.list_reached_through_mesh():
-        departure.stop_unheard(through_mesh, witnesses=reach_other_nodes())
+        departure.stop_without_answer(through_mesh, observers=reach_other_nodes())
     departure.stop_rest()
 
     for name in names:
@@ -186,7 +190,8 @@ def _list_changed_groups(words: Sequence[str], inventory: Inventory, trusted: In
 
 
 def _predict_file(project: Project, nodes: Collection[str], guests: Collection[str]) -> MeshFile | None:
-    """Return the file as the removal will leave it, or None if that edit fails, which must not hold up a revocation."""
+    """Return the mesh file as it will be without these nodes and guests, so that `_tidy_up` can tell which changes the
+    user has agreed to. Return None if the edit fails, because that must not hold up a revocation."""
 
     def drop_devices(editor: Editor) -> None:
         editor.drop_guests(guests)
@@ -218,8 +223,8 @@ def _tidy_up(
     would change in other ways too, or if `expected` is None, which means that the new file couldn't be predicted.
     """
     project = revocation.project
-    outdated = revocation.guests.list_admitting_nodes()
-    found_names = {name for name in revocation.guests.list_names() if GUEST_NAME.fullmatch(name)}
+    outdated = revocation.guest_revocation.list_admitting_nodes()
+    found_names = {name for name in revocation.guest_revocation.list_names() if GUEST_NAME.fullmatch(name)}
     names = sorted({*guests, *(name for name in found_names if not before.inventory.find_node(name))})
 
     with terminal.noting(_TIDY_UP_HINT):

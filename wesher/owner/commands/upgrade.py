@@ -45,7 +45,8 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
 def _name_the_rest(
     session: Session, inventory: Inventory, version: str, chosen: Collection[str], plans: Mapping[str, UpgradePlan]
 ) -> None:
-    """Say which nodes and members still run another release than `version`, and why."""
+    """Tell the user which nodes haven't been upgraded to `version`, and why: they can't upgrade themselves, have no
+    login, or weren't among the `chosen` ones."""
     nodes, _ = session.try_each(read_running, session.working)
     if unlisted := census.list_unlisted(nodes.values(), inventory):
         terminal.warn(census.describe_unlisted(unlisted))

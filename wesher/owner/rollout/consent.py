@@ -24,7 +24,10 @@ class Consent:
     def require(
         self, question: str, *parts: terminal.Shown, warnings: Sequence[str] = (), no: str = "nothing was changed"
     ) -> None:
-        """Show the `parts`, and ask. --yes doesn't count if a group has changed since the user's review."""
+        """Show the `parts`, and have the user agree to the `question`. If they decline, the error's text is `no`.
+
+        --yes doesn't count if a group has changed since the user's review, because it now locks out other devices.
+        """
         shown = list(parts)
         if self.note:
             shown.append(self.note)
@@ -34,7 +37,7 @@ class Consent:
         terminal.confirm(question, *shown, warnings=warnings, is_given=self.yes, no=no)
 
     def require_for_devices(self, guests: GuestRevocation, signing: Signing | None) -> None:
-        """Ask about the guests, and about the keys that `signing` would revoke."""
+        """Show a table of the guests to revoke and of the keys in `signing`, if any, and have the user agree to it."""
         rows: list[Sequence[object]] = []
         for via, guest in guests.guests:
             details = f"guest of {via}" if via else "guest"
@@ -43,7 +46,7 @@ class Consent:
             rows += [decision.row for decision in signing.decisions]
 
         shown: list[terminal.Shown] = [terminal.Table(("ACTION", "DEVICE", "ADDRESS", "DETAILS"), rows)]
-        shown += guests.warn_of_own_login()
+        shown += guests.list_login_warnings()
 
         if signing is None:
             self.require("Revoke these guests for good?", *shown)

@@ -69,8 +69,11 @@ class Choices:
         return Release.read(project, self.releases, inventory.publisher)
 
     def find_default_release(self, facts: Mapping[str, Facts | None]) -> Release | None:
-        """Return this computer's own release if any host lacks wesher, unless that is to come from a node. Raises
-        CommandError if this computer has none."""
+        """Return the release to install if the user has passed no --release: a copy of this computer's own wesher.
+
+        Return None if every host has wesher already, or if --installer-from names a node to copy it from. Raises
+        CommandError if a copy is needed, but this program didn't come from a release file.
+        """
         bare_hosts = [name for name, host_facts in facts.items() if host_facts is None]
         if not bare_hosts or self.installer_from:
             return None
@@ -175,8 +178,11 @@ class Enrolment:
     def _confirm_settings(
         self, new_hosts: Collection[str], nodes: Mapping[str, Running], reach: Sequence[terminal.Shown]
     ) -> bool:
-        """If the file has settings for the new hosts, show them with the `reach` table, and ask the user. Return
-        whether it has any. Raises CommandError unless the user agrees. No node's text is among what is shown."""
+        """If the file has settings for the new hosts, show them and ask the user. Return whether it has any.
+
+        `reach` is the table of what the new hosts will be able to connect to, and is shown along with the settings.
+        Raises CommandError if the user declines.
+        """
         updates = {name: NodeChange.between(Settings(), self.file.select(name)) for name in new_hosts}
         if not any(update.changes for update in updates.values()):
             return False
@@ -213,7 +219,8 @@ class Enrolment:
         session.require(bare_hosts, "nothing was signed")
 
     def _confirm_lost_logins(self, mesh_facts: Mapping[str, Facts], new_hosts: Collection[str]) -> None:
-        """Read the hosts' firewalls, and ask the user about each login that the new ones would break."""
+        """Ask the user about each of our ssh logins that would stop working once the new hosts are nodes. That depends
+        on the hosts' firewalls, so read those first."""
         request = GetFacts(net=self.file.inventory.net)
         facts = self.session.each("reading its firewall", lambda host: host.ask(request, Facts), self.hosts)
         self.session.require(self.hosts, "nothing was signed")

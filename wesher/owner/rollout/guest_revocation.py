@@ -46,7 +46,8 @@ class GuestRevocation:
     guests: Sequence[ServedGuest]
 
     def list_addresses(self) -> Sequence[Address]:
-        """Return the addresses in the file's networks that stop working."""
+        """Return the guests' addresses that are going to be revoked, so that the caller can protect logins from
+        them."""
         return make_retirement(self.inventory, self.facts, self.guests).addresses
 
     def carry_out(self, cut_off: Collection[str]) -> list[ServedGuest]:
@@ -79,7 +80,8 @@ class GuestRevocation:
         return unconfirmed
 
     def list_admitting_nodes(self) -> dict[str, set[str]]:
-        """Return the nodes whose settings had any of the guests before the revocation, each with their names."""
+        """Return the nodes whose settings list any of the guests, each with those guests' names. These settings are
+        left over after the revocation, and the command then cleans them up."""
         names = self.list_names()
         admitted_names = {
             node: Policy.of(facts.saved_settings).guest_names & names for node, facts in self.facts.items()
@@ -89,7 +91,7 @@ class GuestRevocation:
     def list_names(self) -> set[str]:
         return {served.guest.name.raw for served in self.guests}
 
-    def warn_of_own_login(self) -> list[str]:
+    def list_login_warnings(self) -> list[str]:
         """Return a warning for each guest from which, according to its serving node, our own login there comes.
 
         That is only a node's word, which must not hold up a revocation.
@@ -103,11 +105,12 @@ class GuestRevocation:
                 warnings.append(f"warning: according to {via}, your own login there comes from {guest.name}")
         return warnings
 
-    def _retire(self, shared: RetireGuests) -> list[str]:
+    def _retire(self, retirement: RetireGuests) -> list[str]:
         """Have the nodes record the guests as revoked, and return the nodes that have confirmed it.
 
-        Every node gets the keys and addresses in `shared`. A serving node also gets the keys of those guests that it
-        serves or last did, which `shared` may lack. A node that fails is marked as failed in the session.
+        Every node gets the keys and addresses in `retirement`. A hub also gets the keys of the guests that it serves or
+        last did, which `retirement` lacks if only that hub vouches for them. A node that fails is set aside in the
+        session.
         """
 
         def send(host: Host) -> Done:
@@ -116,10 +119,10 @@ class GuestRevocation:
             if not sees_guests:  # either the host has none, or they are another unit's
                 check_mesh(host, facts, self.inventory)
 
-            keys = set(shared.keys)
+            keys = set(retirement.keys)
             keys.update(guest.public_key for guest in self._list_guests_of(host.name) if guest.public_key)
             with terminal.track(host.name, "revoking guests"):
-                request = RetireGuests(keys=tuple(keys), addresses=shared.addresses)
+                request = RetireGuests(keys=tuple(keys), addresses=retirement.addresses)
                 return host.ask(request, Done, TEST_TIMEOUT_S)
 
         nodes = [name for name, facts in self.facts.items() if not facts.is_container]
@@ -181,7 +184,8 @@ class GuestRevocation:
         return all(name in confirmed for name in possible_hubs)
 
     def _stop_admitting(self, addresses: Collection[Address], cut_off: Collection[str]) -> None:
-        """Take the guests out of the settings of the nodes that answer."""
+        """Take the guests out of the settings of the nodes that answer. That is the fallback for when a hub hasn't
+        confirmed the revocation, and so may still pass its guests' packets on."""
         session = self.session
         fleet = add_paths(
             session, Fleet(file=MeshFile(self.inventory, sections=()), now=clock.wall(), facts=self.facts)

@@ -45,7 +45,8 @@ from wesher.owner.views.reach import describe_reach
 class IdentityChange:
     """Gives the node on `host` a `new_name`, which may be its present one, and an `address`, if there is one.
 
-    The `run` methods return the node's new identity, or raise CommandError if the change is refused or undone.
+    `before` is the name, address and key that the node has reported at the start. The `run` methods return its new
+    identity, or raise CommandError if the change is refused or undone.
     """
 
     project: Project
@@ -69,7 +70,8 @@ class IdentityChange:
         return after
 
     def run_signed(self, *, yes: bool) -> Identity:
-        """Approve the new identity, and make the change."""
+        """Make the change in a mesh with owners: have the node create a new key, sign for it, let the node try it, and
+        tell the other nodes which key is no longer valid."""
         session = self.session
         name = self.host.name
 
@@ -215,7 +217,8 @@ class IdentityChange:
     def _deliver(
         self, signing: Signing, names: Iterable[str], abandoned_key: str, statements: Sequence[SignedStatement]
     ) -> None:
-        """Send these nodes the statements. If none accepts them, only warn that the key remains to be revoked."""
+        """Send these nodes the `statements`, which include the revocation of the key that the node has given up. The
+        change itself is over, so if no node accepts them, only warn that the `abandoned_key` remains to be revoked."""
         try:
             signing.deliver(self.session, statements, names)
         except CommandError:
@@ -234,7 +237,7 @@ class IdentityChange:
 
 
 def _read_under_any_name(host: Host) -> Facts:
-    """Return the facts of a running node, which may already have its new name."""
+    """Return the facts of a running node without checking its name, since an interrupted run may have renamed it."""
     facts = host.ask(GetFacts(with_statements=True), Facts)
     require_running(facts)
     return facts

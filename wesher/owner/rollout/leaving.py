@@ -1,8 +1,8 @@
 """Stop wesher on the nodes that `remove` retires.
 
 The revocation is the one step that must happen, so a node is normally stopped afterwards. But the revocation would end
-a login that runs through the mesh, so such a node is stopped just before. `wesher leave` ends that login too, and then
-finishes unheard, which is why other nodes have to confirm that it has left.
+a login that runs through the mesh, so such a node is stopped just before. `wesher leave` ends that login too, so its
+answer never arrives, which is why other nodes have to confirm that it has left.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from wesher.owner.remote.session import Session, check_mesh, read_facts, read_ru
 from wesher.owner.remote.ssh import Host, NotInstalled, Unreachable
 
 _LEAVE_TIMEOUT_S: Final = 30.0
-_UNHEARD_TIMEOUT_S: Final = 10.0  # for an answer that is unlikely to come
-_MAX_WITNESSES: Final = 3
+_UNLIKELY_ANSWER_TIMEOUT_S: Final = 10.0  # for an answer that is unlikely to come
+_MAX_OBSERVERS: Final = 3
 
 
 class Fate(Enum):
     """What has become of wesher on a removed node's host."""
 
     STOPPED = auto()
-    LEFT_UNHEARD = auto()  # other nodes have seen it leave
+    SEEN_LEAVING = auto()  # other nodes have seen it leave
     GONE_ALREADY = auto()
     UNREACHED = auto()  # it has no login, or ssh got nowhere, as with a machine that no longer exists
     FAILED = auto()  # the host has answered, but wesher may still run there
@@ -40,12 +40,12 @@ class Fate(Enum):
 
 @dataclass(eq=False)
 class Departure:
-    """Takes the nodes that are being removed through `wesher leave`, and keeps track of their `fates`."""
+    """Runs `wesher leave` on the nodes that `remove` retires, and records in `fates` how that has gone for each."""
 
     session: Session
     inventory: Inventory
     fates: dict[str, Fate]  # of the nodes with a login; FAILED until shown otherwise
-    facts: Mapping[str, Facts] = field(default_factory=dict)  # of those that can be stopped
+    facts: Mapping[str, Facts] = field(default_factory=dict)  # of those that have answered for this mesh
 
     @classmethod
     def begin(cls, session: Session, inventory: Inventory, names: Collection[str]) -> Departure:
@@ -75,7 +75,8 @@ class Departure:
         return cls(session, inventory, fates, facts)
 
     def list_reached_through_mesh(self) -> list[str]:
-        """Return the nodes that are still to be stopped, and whose login runs through the mesh."""
+        """Return the nodes that still have to be stopped, and whose login the revocation would end, because it runs
+        through the mesh."""
         names = []
         for name in self._list_pending():
             node = self.facts[name].running
@@ -86,35 +87,39 @@ class Departure:
                     break
         return names
 
-    def stop_unheard(self, names: Collection[str], witnesses: Sequence[str]) -> None:
-        """Stop nodes whose answer won't reach us, and wait until one of the `witnesses` has seen each of them leave."""
+    def stop_without_answer(self, names: Collection[str], observers: Sequence[str]) -> None:
+        """Stop nodes whose login runs through the mesh, and so ends before `wesher leave` can answer.
+
+        The `observers` are nodes that stay. We compare their member lists before and after, and wait until one of them
+        has seen each node leave. A node that nobody sees leaving keeps the fate FAILED.
+        """
         if not names:
             return
         session = self.session
-        witnesses = witnesses[:_MAX_WITNESSES]
-        views_before, _ = session.try_each(read_running, witnesses)
+        observers = observers[:_MAX_OBSERVERS]
+        states_before, _ = session.try_each(read_running, observers)
 
-        self._send_leave(names, _UNHEARD_TIMEOUT_S)
-        unheard = {name for name in names if isinstance(session.failures.get(name), Unreachable)}
-        if not unheard:
+        self._send_leave(names, _UNLIKELY_ANSWER_TIMEOUT_S)
+        unanswered = {name for name in names if isinstance(session.failures.get(name), Unreachable)}
+        if not unanswered:
             return
 
         def find_departed() -> set[str]:
-            views, _ = session.try_each(read_running, views_before)
+            states, _ = session.try_each(read_running, states_before)
             departed: set[str] = set()
-            for witness, view in views.items():
-                departed |= _list_departed(views_before[witness], view)
-            return departed & unheard
+            for observer, state in states.items():
+                departed |= _list_departed(states_before[observer], state)
+            return departed & unanswered
 
-        with terminal.step(abbreviate_list(sorted(unheard)), "waiting until the others see it leave"):
-            departed = retry(_LEAVE_TIMEOUT_S, find_departed, is_good=lambda departed: departed == unheard)
+        with terminal.step(abbreviate_list(sorted(unanswered)), "waiting until the others see it leave"):
+            departed = retry(_LEAVE_TIMEOUT_S, find_departed, is_good=lambda departed: departed == unanswered)
         for name in departed:
-            self.fates[name] = Fate.LEFT_UNHEARD
+            self.fates[name] = Fate.SEEN_LEAVING
             del session.failures[name]
         session.dismiss(departed)
 
     def stop_rest(self) -> None:
-        """Stop the nodes that haven't been stopped, and haven't failed."""
+        """Run `wesher leave` on each node that is still running, unless an earlier step has failed there."""
         self._send_leave(self._list_pending(), _LEAVE_TIMEOUT_S)
 
     def _list_pending(self) -> list[str]:
@@ -130,7 +135,7 @@ class Departure:
 
     def has_just_left(self, name: str) -> bool:
         """Return whether this command has made the node leave, so that it has said goodbye to the others."""
-        return self.fates.get(name) in (Fate.STOPPED, Fate.LEFT_UNHEARD)
+        return self.fates.get(name) in (Fate.STOPPED, Fate.SEEN_LEAVING)
 
     def describe(self, name: str) -> str:
         """Return what has become of wesher on a node's host, with whatever is left for the user to do."""
@@ -138,7 +143,7 @@ class Departure:
         match self.fates.get(name, Fate.UNREACHED):
             case Fate.STOPPED:
                 return "wesher is stopped there"
-            case Fate.LEFT_UNHEARD:
+            case Fate.SEEN_LEAVING:
                 return "wesher has left the mesh there, which ended your login, so the host was not checked afterwards"
             case Fate.GONE_ALREADY:
                 return f"{self.inventory.logins[name].unit}.service was not in the mesh there any more"
@@ -155,7 +160,10 @@ class Departure:
 
 
 def _list_departed(before: Running, after: Running) -> set[str]:
-    """Return the members that one node has seen leave in order. Without owners, it forgets those altogether."""
+    """Return the members that have left in an orderly way between two states of the same observing node.
+
+    In a mesh without owners, such a member disappears from the list. With owners, it stays there as left or absent.
+    """
     were_live = {member.name.raw for member in before.members if member.is_live}
     remaining = {member.name.raw for member in after.members if member.state not in ("left", "absent")}
     return were_live - remaining
@@ -163,9 +171,9 @@ def _list_departed(before: Running, after: Running) -> set[str]:
 
 def _describe_fix(login: Login | None) -> str:
     """Return how to stop a node by hand."""
-    if login and login.wrapper:
+    if login and login.wrapper:  # it runs in containers
         return "stop its containers"
-    if login and login.instance:  # another mesh on that host may still need wesher
+    if login and login.instance:  # it is a second mesh on its host, and the first may still need wesher
         return login.adapt_commands("run there: sudo wesher leave")
     return "run there: sudo wesher uninstall"
 

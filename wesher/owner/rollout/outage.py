@@ -20,9 +20,9 @@ from wesher.owner.remote.watchlist import Suspect
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """The mesh without some nodes and guests.
+    """The nodes, guests and subnets that a revocation cuts off. It tells which of our own logins would go with them.
 
-    It is built from what this computer knows, because a node could otherwise hold up a revocation by lying.
+    It is built only from what this computer knows, because a node could otherwise hold up a revocation by lying.
     """
 
     inventory: Inventory
@@ -60,6 +60,8 @@ class Outage:
         return any(entry.address == address and entry.via in lost_nodes for entry in self.inventory.guests.values())
 
     def _is_lost_node(self, address: Address) -> bool:
+        """Return whether the address is an overlay address that one of the revoked nodes, or a revoked token's node,
+        may have."""
         if self.inventory.net is None or address not in self.inventory.net:
             return False
         return any(str(address) in node.hosts or any(address in net for net in node.ranges) for node in self.nodes)
@@ -91,7 +93,11 @@ def warn_of_lost_subnets(
     lost_nodes: Collection[str],
     inventory: Inventory,
 ) -> None:
-    """Name the subnets that lose their last gateway. The running `nodes` may know of gateways that the file doesn't."""
+    """Warn of the subnets whose only gateways are among the `lost_nodes`.
+
+    The gateways are those in the file, and those that the running `nodes` see advertised, which may have been set up by
+    hand. The guests' own networks are left out, because the commands say elsewhere what happens to guests.
+    """
     gateways = {subnet: set(names) for subnet, names in file_gateways.items()}
     for member in census.chain_members(nodes.values()):
         if member.is_expected:
@@ -110,10 +116,14 @@ def warn_of_lost_subnets(
 
 
 def warn_of_lost_relay(nodes: Mapping[str, Running], lost_nodes: Collection[str]) -> None:
-    """Warn if the last public node goes, and leaves several behind NAT or a firewall, as the running `nodes` see it."""
-    is_hidden = {
-        member.name.raw: member.is_hidden for member in census.list_others(nodes.values(), nodes) if member.is_expected
-    }
+    """Warn if the `lost_nodes` include the last public node, which the nodes behind NAT or a firewall need as their
+    relay.
+
+    There is no warning if only one node stays, or if the running `nodes` don't know whether one of the others is
+    public.
+    """
+    members = census.list_others(nodes.values(), known=nodes)
+    is_hidden = {member.name.raw: member.is_hidden for member in members if member.is_expected}
     is_hidden |= {name: node.is_hidden for name, node in nodes.items()}
 
     staying = [name for name in is_hidden if not matches(lost_nodes, name)]

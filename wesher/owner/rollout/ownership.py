@@ -32,7 +32,8 @@ def add_to_nodes(session: Session, nodes: Mapping[str, Running], owner_key: byte
 
 
 def add_as_first_owner(session: Session, nodes: Mapping[str, Running], owner_key: bytes) -> None:
-    """Put a new owner at the start of the list of each node that lacks them."""
+    """Put a new owner at the start of each node's list, so that the node presents that owner's certificate once it has
+    one. Nodes that have the owner already are left alone."""
     wanted = {}
     for name, node in nodes.items():
         if owner_key not in node.owners:
@@ -55,8 +56,11 @@ def drop_from_nodes(session: Session, nodes: Mapping[str, Running], leaver_key: 
 
 
 def hand_over(session: Session, wanted: OwnersByNode) -> dict[str, Running]:
-    """Wait until the nodes show certificates from their `wanted` owners, then drop all other owners, and return the
-    nodes' new state."""
+    """Give each node exactly its `wanted` owners, and return the nodes' new state.
+
+    First wait until all nodes present a certificate from one of those owners, because their peers would otherwise drop
+    their tunnels along with the old owner.
+    """
     signers: set[bytes] = set()
     for owners in wanted.values():
         signers.update(owners)

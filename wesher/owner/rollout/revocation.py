@@ -50,20 +50,24 @@ _NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"
 
 @dataclass(eq=False)
 class Revocation:
-    """One run of `revoke` or `remove`: call `prepare`, `confirm`, `cut_off_guests`, `sign`, `deliver` and
-    `require_complete`, in this order. Each raises CommandError if the revocation can't go on."""
+    """One run of `revoke` or `remove`.
+
+    Call `prepare`, `confirm`, `cut_off_guests`, `sign`, `deliver` and `require_complete`, in this order. Each raises
+    CommandError if the revocation can't go on. The `targets` are the names, keys, tokens' patterns and groups that the
+    user has typed. A guest's *serving node*, or hub, is the node to which it connects.
+    """
 
     project: Project
     session: Session
     inventory: Inventory
     targets: Targets
-    cut_off: Sequence[str]  # the sources of our own logins that may be cut off
+    cut_off: Sequence[str]  # from --cut-off: the names and addresses whose logins the user is prepared to lose
 
     # What `prepare` finds
     staying_nodes: Sequence[str] = ()  # those with a login
     facts: Mapping[str, Facts] = field(default_factory=dict)
-    guests: GuestRevocation = field(init=False)
-    spared_guests: Sequence[ServedGuest] = ()  # they stay, because our own logins come from them
+    guest_revocation: GuestRevocation = field(init=False)
+    spared_guests: Sequence[ServedGuest] = ()  # not revoked, because this command's own logins come from them
     node_words: Sequence[str] = ()  # the targets that have turned out to stand for nodes, keys or tokens
     signing: Signing | None = None  # None if there are no such targets
     outage: Outage = field(init=False)
@@ -103,9 +107,9 @@ class Revocation:
             served for served in guests if served.guest.address in own_addresses and self._may_be_spared(served)
         ]
         leaving_guests = [served for served in guests if served not in self.spared_guests]
-        self.guests = GuestRevocation(self.project, session, inventory, self.facts, leaving_guests)
+        self.guest_revocation = GuestRevocation(self.project, session, inventory, self.facts, leaving_guests)
 
-        self._open_signing(guests)
+        self._choose_keys(guests)
         if not self.node_words and not guests:
             raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
         self._warn_of_omissions()
@@ -113,7 +117,7 @@ class Revocation:
         gateways = read_gateways(self.project)
         lost_subnets = list_lost_subnets(gateways, names)
         lost_nodes = list_suspects(inventory, record, names)
-        self.outage = Outage(inventory, lost_nodes, self.guests.list_addresses(), lost_subnets)
+        self.outage = Outage(inventory, lost_nodes, self.guest_revocation.list_addresses(), lost_subnets)
         self.outage.protect_logins(paths, self.cut_off)
 
         running_nodes = census.list_running(self.facts)
@@ -121,8 +125,11 @@ class Revocation:
         warn_of_lost_relay(running_nodes, names)
 
     def _read_record(self) -> OwnerRecord:
-        """Return what the user has signed, unless only guests are revoked. Raises CommandError if one of the file's
-        nodes is to be revoked, and the user isn't an owner."""
+        """Return the user's own record of what they have signed, which tells us the targets' keys and addresses.
+
+        Guests need no signature, so the record is empty if only guests are revoked. Raises CommandError if one of the
+        file's nodes is to be revoked, and the user isn't an owner.
+        """
         if not self.targets.node_words:
             return OwnerRecord()
         if any(word in self.inventory.nodes for word in self.targets.node_words):
@@ -156,10 +163,13 @@ class Revocation:
         def read_nodes(names: Collection[str]) -> dict[str, Facts]:
             return session.each("reading its state", _read_facts, names) | session.survey_failed(names)
 
-        # A removed node that cut off the guest from which we log in there could no longer be stopped. It needn't be
-        # asked, because it drops its guests when it leaves.
+        # The session's hosts so far are those that `remove` is retiring. Skip a hub if we log in there from one of its
+        # own guests: cutting that guest off would end the login, and we still need it to stop wesher. The hub drops its
+        # guests anyway when it leaves.
         removed_nodes = [
-            name for name, host in session.hosts.items() if host.is_logged_in and not self._is_own_way_in(host)
+            name
+            for name, host in session.hosts.items()
+            if host.is_logged_in and not self._is_login_from_its_guest(host)
         ]
         logins = self.inventory.logins
         session.log_in({name: logins[name] for name in self.staying_nodes}, any_will_do=True)
@@ -177,8 +187,8 @@ class Revocation:
         removed_facts, _ = session.try_each(read_roots_facts, removed_nodes)
         return removed_facts | facts
 
-    def _is_own_way_in(self, host: Host) -> bool:
-        """Return whether our login to a node comes from one of the guests that it serves."""
+    def _is_login_from_its_guest(self, host: Host) -> bool:
+        """Return whether this computer is one of the node's guests, and logs in there through that tunnel."""
         guest_addresses = {entry.address for entry in self.inventory.list_guests_of(host.name).values()}
         return bool(guest_addresses) and any(path.source in guest_addresses for path in host.list_paths())
 
@@ -208,18 +218,19 @@ class Revocation:
         return [served for served in guests if served.guest.name not in unreviewed]
 
     def _may_be_spared(self, served: ServedGuest) -> bool:
-        """Return whether a guest that carries one of our logins is merely skipped, instead of stopping the command.
+        """Return whether to skip a guest from which one of our logins comes, instead of stopping the whole command.
 
-        That goes for a guest that was added by hand, because only its node vouches for its address. With --cut-off,
-        it is revoked like any other.
+        We skip it if it was added by hand on its node. Only that node knows its address then, and a node could claim
+        our address in order to hold up the revocation. If --cut-off names the guest, it is revoked like any other.
         """
         is_added_by_hand = served.via not in self.inventory.guest_nets
         may_be_cut_off = served.guest.name.raw in self.cut_off or str(served.guest.address) in self.cut_off
         return is_added_by_hand and not may_be_cut_off
 
-    def _open_signing(self, guests: Sequence[ServedGuest]) -> None:
-        """Set `node_words` and, if there are any, `signing` and the `keys` that it revokes.
+    def _choose_keys(self, guests: Sequence[ServedGuest]) -> None:
+        """Find out which targets are nodes, keys or tokens, and start a batch of signatures that revokes their keys.
 
+        The results go into `node_words`, `signing` and `keys`, which stay empty if every target is one of the `guests`.
         Raises CommandError for a word that stands for nothing, because a typo must change nothing.
         """
         owner_key = self.project.key
@@ -278,24 +289,27 @@ class Revocation:
     def confirm(self, consent: Consent) -> None:
         """Ask the user about the guests and, if possible in the same question, about the keys."""
         signing = self.signing if self.keys else None
-        if signing and not self.guests.guests:  # with guests, this error would keep them from being cut off
+
+        # Don't ask for a signature that no node would accept. If there are guests too, `sign` makes this check later,
+        # so that the error can't keep them from being cut off.
+        if signing and not self.guest_revocation.guests:
             signing.check_is_obeyed(signing.nodes.values())
 
         # --yes confirms the guests, but never a signature that comes with a warning. A joint question would keep the
         # guests connected until the user answers, so in that case `sign` asks about the keys.
-        if signing and self.guests.guests and consent.yes and signing.warnings:
+        if signing and self.guest_revocation.guests and consent.yes and signing.warnings:
             signing = None
-        consent.require_for_devices(self.guests, signing)
+        consent.require_for_devices(self.guest_revocation, signing)
         self.is_signing_agreed = signing is not None
 
     def cut_off_guests(self) -> None:
         """Have the serving nodes cut off the guests, and take those out of the mesh file."""
-        if self.guests.guests:
+        if self.guest_revocation.guests:
             with self.session.forgiving():  # even with a full disk, a node can still take a signature
-                self.unconfirmed_guests = self.guests.carry_out(self.cut_off)
+                self.unconfirmed_guests = self.guest_revocation.carry_out(self.cut_off)
 
     def sign(self) -> None:
-        """Sign the revocations of the keys, if there are any."""
+        """Sign the revocations of the keys, if there are any. If `confirm` hasn't covered them, ask the user first."""
         signing = self.signing
         if signing is None:
             return
@@ -304,8 +318,11 @@ class Revocation:
         signing.check_is_obeyed(signing.nodes.values())
         self.signed = signing.sign_as_agreed() if self.is_signing_agreed else signing.sign(yes=False)
 
-    def list_lasting_logins(self) -> list[str]:
-        """Return the nodes that can take the signatures, and that we can still log in to without the revoked nodes."""
+    def list_unaffected_nodes(self) -> list[str]:
+        """Return the nodes that accept our signature, and whose logins don't depend on any device that is revoked.
+
+        As long as there is one, `remove` can stop its nodes first, and still deliver the revocation afterwards.
+        """
         if self.signing is None:
             return []
         names = []
@@ -316,7 +333,8 @@ class Revocation:
         return names
 
     def deliver(self) -> None:
-        """Hand any signatures to the nodes, and say whom they have reached, and what they don't cover."""
+        """Send any signed revocations to the nodes, and tell the user which nodes have them and which will ignore them.
+        This also fills in `revoked_nodes` and `failed_agents`."""
         signing = self.signing
         if signing is None:
             return
@@ -339,16 +357,19 @@ class Revocation:
                 self.revoked_nodes.append(node)
         self.failed_agents = [name for name in self.staying_nodes if self._has_agent_failed(name)]
 
-        guests = [
-            guest.name for _, guest in list_served(self.facts) if not matches(self.targets.guests, guest.name.raw)
-        ]
+        # The revoked machine may also run a WireGuard app as a guest, so remind the user of the guests that remain.
+        served_names = [guest.name for _, guest in list_served(self.facts)]
+        guests = [name for name in served_names if not matches(self.targets.guests, name.raw)]
         if guests:
             terminal.show(
                 f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(guests)}."
             )
 
     def _has_agent_failed(self, name: str) -> bool:
-        """Return whether a node is up, but its agent has failed. If only the login has, gossip still reaches it."""
+        """Return whether a node is up, but its agent has failed, so that it may never learn of the revocation.
+
+        A node that we merely can't log in to doesn't count, because gossip still reaches it.
+        """
         failure = self.session.failures.get(name)
         if failure is None or name not in self.facts:
             return False
@@ -356,7 +377,8 @@ class Revocation:
 
     @property
     def guests_in_doubt(self) -> list[ServedGuest]:
-        """The guests that may still have access. One whose serving node has been revoked reaches no other node."""
+        """The guests that may still have access, because their hub hasn't confirmed cutting them off. Those of a
+        revoked hub don't count, since that hub no longer reaches any other node."""
         return [served for served in self.unconfirmed_guests if served.via not in self.revoked_nodes]
 
     def require_complete(self) -> None:

@@ -79,10 +79,8 @@ def require_contact(session: Session, names: Collection[str], signers: Collectio
 
 
 def check_closed(nodes: Mapping[str, Running]) -> None:
-    """Check that the mesh is closed to strangers, and quote the names that each node accepts without approval.
-
-    Raises CommandError if a node accepts all unapproved nodes.
-    """
+    """Check that no node has `unsigned=all`, which would admit anyone with the cluster key, and raise CommandError if
+    one has. Also show the user any single names that a node accepts without approval."""
     for name, node in nodes.items():
         if node.unsigned == "all":
             raise CommandError(

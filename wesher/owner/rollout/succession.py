@@ -1,7 +1,8 @@
 """Sign again what an owner has signed, before that owner is removed or replaced.
 
 The nodes forget all that a former owner has signed, including the revocations. But that owner may be hostile, or their
-key may have been stolen, so nothing is repeated merely because it has their signature.
+key may have been stolen, so nothing is repeated merely because it has their signature. The *leaver* is the owner who is
+being removed, and `signing` is the batch of statements that the user is about to sign.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from wesher.owner.rollout.signing import Signing
 _REVOKED_BEFORE: Final = "a key that was revoked before"
 
 
-def describe_removal(owner: bytes) -> str:
+def format_removal_arguments(owner: bytes) -> str:
     """Return the arguments with which `wesher set` drops this owner, and no other."""
     return f"--force owner-={describe_value((owner,))}"
 
@@ -80,7 +81,7 @@ def revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: State
         if key in keys_in_use:
             signing.warnings.append(
                 f"the key {encode_key(key)} is still in use, and this locks it out for good. To drop the owner from a "
-                f"node without signing anything, run: wesher-owner run NODE set {describe_removal(leaver.key)}"
+                f"node without signing anything, run: wesher-owner run NODE set {format_removal_arguments(leaver.key)}"
             )
 
 

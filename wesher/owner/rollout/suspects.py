@@ -13,9 +13,10 @@ from wesher.owner.signing.record import OwnerRecord
 def list_suspects(
     inventory: Inventory, record: OwnerRecord, names: Iterable[str], guest_patterns: Iterable[str] = ()
 ) -> list[Suspect]:
-    """Describe the nodes and tokens with these `names`, which needn't be in the file, and the file's matching guests.
+    """Return the logins, host names and addresses of the devices that are being locked out, so that we can avoid them.
 
-    No node is asked, because that would take the logins that are in question, and let it hold up the revocation.
+    `names` are nodes and tokens' patterns, which needn't be in the file, and `guest_patterns` select guests from the
+    file. No node is asked: that would take the very logins that are in question, and a node could delay its answer.
     """
     suspects = [_describe_node(inventory, record, name) for name in sorted(names)]
     patterns = list(guest_patterns)
@@ -26,7 +27,7 @@ def list_suspects(
 
 
 def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> Suspect:
-    """Describe a node by its login and every address that it may have, or a token by its address ranges."""
+    """Return a node's login and every address that it may have or, for a token's pattern, its address ranges."""
     signed_keys = {key for key, signed_name in record.names.items() if matches([name], signed_name)}
     is_token = name.endswith("*")
     if is_token:

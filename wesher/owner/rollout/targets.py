@@ -47,6 +47,7 @@ class Targets(NamedTuple):
         return cls(node_words, guests=guest_names + group_patterns, reviewed_guests=guest_names + reviewed_patterns)
 
     def with_guests(self, names: Collection[str]) -> Targets:
+        """Return the targets with these guests added. They count as reviewed, since the trusted file names them."""
         return self._replace(guests=[*self.guests, *names], reviewed_guests=[*self.reviewed_guests, *names])
 
 
@@ -149,6 +150,7 @@ def describe_shared_keys(words: Sequence[str], ledger: Ledger, inventory: Invent
 
 
 def list_locked_out(keys: Collection[str], ledger: Ledger) -> list[str]:
-    """Return the names and the tokens' patterns that have no valid key left once these `keys` are revoked."""
+    """Return the names of the nodes, and the patterns of the tokens, that lose their last valid key when these `keys`
+    are revoked."""
     revoked_keys = {*keys, *ledger.find_revoked()}
     return [name for key, name in ledger.list_names() if key in keys and ledger.find_keys(name) <= revoked_keys]

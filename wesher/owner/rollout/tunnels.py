@@ -69,8 +69,10 @@ class TunnelWatch:
         return watch
 
     def leave_out_absent(self, names: Collection[str]) -> list[str]:
-        """Return these nodes, without the absent ones that are still unreachable. The session sets those aside, like
-        any that was offline at the login."""
+        """Return these nodes without those that have gone offline, so that the caller doesn't try to change them.
+
+        A node in `absent` gets one more login, in case it is back. If that fails, the session sets it aside.
+        """
         _, errors = self.session.try_each(_check_login, self.absent.intersection(names))
         offline = [name for name, error in errors.items() if isinstance(error, Unreachable)]
         for name in offline:

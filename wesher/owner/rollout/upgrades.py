@@ -54,6 +54,7 @@ class UpgradePlan(NamedTuple):
 
     @property
     def is_skipped(self) -> bool:
+        """Whether the node can't upgrade itself, as in a container."""
         return not self.need
 
     @property
@@ -89,7 +90,8 @@ def plan_upgrades(session: Session, release: Release, chosen: Collection[str]) -
 
 
 def _end_open_trial(host: Host) -> bool:
-    """Undo any unfinished upgrade on a node, and wait for any other trial. Return whether it has none left."""
+    """Roll back any upgrade that an interrupted run has left on a node, and wait while it tries any other change, such
+    as a new name. Return whether the node is idle afterwards."""
 
     def is_settled() -> bool:
         try:
@@ -125,9 +127,10 @@ def _await_stage(host: Host, step: str, stages: Collection[str] = ()) -> Answer:
 
 @dataclass(eq=False)
 class Upgrade:
-    """Upgrades nodes one at a time, while the others that have `plans` test their tunnels.
+    """Upgrades nodes one at a time, while other nodes test their tunnels.
 
-    `changed` are the nodes whose upgrade has begun.
+    `plans` has the answer of every node that works, whether or not it is to be upgraded. `changed` are the nodes whose
+    upgrade has begun. A node runs a new release on *trial* at first, and goes back by itself unless we confirm it.
     """
 
     session: Session
@@ -142,6 +145,7 @@ class Upgrade:
 
     @property
     def public(self) -> list[str]:
+        """The nodes that accept connections, and so may be relays for the `hidden` ones."""
         return [name for name, plan in self.plans.items() if not plan.is_skipped and plan.is_public]
 
     def run(self, chosen: Collection[str]) -> None:
@@ -160,14 +164,21 @@ class Upgrade:
             terminal.show(f"{name} runs wesher {self.release.version}")
 
     def _list_dependents(self, name: str) -> list[str]:
-        """Return the nodes whose tunnels may depend on this one. This computer may be the way to all of them."""
+        """Return the nodes whose tunnels could break if this one's upgrade goes wrong.
+
+        For a public node, those are the nodes behind NAT, which may use it as their relay. For this computer they are
+        all the others, because our logins may run through its tunnels.
+        """
         if self.session.hosts[name].login.is_local:
             return [other for other in (*self.hidden, *self.public) if other != name]
         return self.hidden if self.plans[name].is_public else []
 
     def _list_observers(self, name: str) -> list[str]:
-        """Return the nodes that test their tunnels around this one's upgrade: itself, its dependents, and a few
-        unchanged public nodes."""
+        """Return the nodes that test their tunnels before and after this one's upgrade.
+
+        They are the node itself, those that may depend on it, and a few public nodes that haven't been upgraded. If the
+        latter lose a peer too, that peer has gone offline, and the release isn't to blame.
+        """
         working = [other for other in self.public if other != name and other not in self.session.failures]
         witnesses = [other for other in working if other not in self.changed]
         observers = [name, *self._list_dependents(name), *witnesses[:MAX_WITNESSES]]
@@ -241,11 +252,13 @@ class Upgrade:
         return answer
 
     def _await_step(self, name: str, activity: str, step: str, until: Collection[str] = ()) -> Answer:
-        """Run `_await_stage` on a node, while showing the `activity`. Raises CommandError if the node fails."""
+        """Repeat a `step` of `wesher upgrade` on a node until the upgrade has ended, or has reached a stage in `until`.
+        The user sees that as `activity`. Raises CommandError if the node fails."""
         return self.session.one(activity, lambda host: _await_stage(host, step, stages=until), name, _STOPPED)
 
     def _raise_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
-        """Test whether going back has repaired the `losses` of a node's trial, and raise CommandError with both."""
+        """Raise CommandError for an upgrade that we have undone because tunnels were lost during its trial. First test
+        the tunnels again, so that the error can say whether going back has helped."""
         remaining = watch.await_recovery([name], self.changed)
         error = CommandError(f"this happened during the trial of {name}, so its upgrade was cancelled, and {_STOPPED}")
         if remaining.is_empty:

@@ -25,7 +25,8 @@ _MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much
 
 @dataclass(frozen=True, slots=True)
 class Inviter:
-    """How to get a token: from the node `via` if the user has chosen one, and with the public address `at`."""
+    """Gets a token from one of the nodes. `via` and `at` are the values of --via, the node to ask, and of --at, that
+    node's public address. Either may be empty."""
 
     via: str = ""
     at: str = ""
