@@ -317,3 +317,10 @@ def test_such_an_endpoint_in_the_file_is_a_failure(office: Office) -> None:
     office.desk.succeed("trust")
     assert office.check() == (4, Result.WRONG_ADDRESS)
     assert office.desk.run("guest config bob-phone").status == 4
+
+
+def test_the_address_from_at_outlasts_the_owners_key(desk: Desk) -> None:
+    desk.add_new_host("hub1")
+    desk.succeed(f"init hub1 --at {FLOATING}")
+    desk.succeed("owners replace")
+    assert f"Endpoint = {FLOATING}:51821" in add_first_guest(desk).out

@@ -124,8 +124,11 @@ def sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statements
     net = signing.ledger.net
     old_record = old_key.read_record(net)
     revoked_keys = old_record.revoked | {encode_key(key) for key in former_statements.revoked}
-    # Revoking a guest takes no signature, so those revocations are just copied to the new key's record.
-    signing.key.add_to_record(net, [f"revoked-guest {key}" for key in sorted(old_record.revoked_guests)])
+
+    # The revoked guests and the addresses from --at have no signatures, so they are just copied to the new record.
+    lines = [f"revoked-guest {key}" for key in sorted(old_record.revoked_guests)]
+    lines += [f"at {contact} {key}" for key, contact in old_record.contacts.items()]
+    signing.key.add_to_record(net, lines)
 
     for name, node in signing.nodes.items():
         key = encode_key(node.public_key or b"")
