@@ -78,6 +78,7 @@ class FakeHost:
     is_installed: bool = True
     is_joined: bool = True
     is_container: bool = False
+    advertised_address: Address | None = None
     is_hidden: bool = False
     has_login: bool = True
     token: str = ""
@@ -422,6 +423,7 @@ class FakeHost:
                 self.guest_key = unseal(request.sealed_key, bytes(self.private_key))
         key = bytes(PrivateKey(self.guest_key).public_key)
         outer = (ip_address(request.host),) if request.host[:1].isdigit() else ()
+        outer += (self.advertised_address,) if self.advertised_address else ()
         self.guest_interface = request.net and protocol.GuestInterface(
             net=request.net, port=request.port, public_key=key, is_up=True, is_from_file=True, outer_addresses=outer
         )
@@ -446,6 +448,7 @@ class FakeHost:
             public_key=self.key if self.owners else None,
             gossip_key=self.gossip_key if self.owners else None,
             address=self.address,
+            advertised_address=self.advertised_address,
             is_hidden=self.is_hidden,
             is_approved=self.find_certificate(self.owners) is not None,
             members=(*self._list_members(),),

@@ -61,6 +61,15 @@ def test_a_guest_reaches_the_public_ports_and_what_the_rules_open_to_it(desk: De
     desk.succeed("plan")
 
 
+def test_a_hub_whose_router_has_a_new_address_differs_until_apply_closes_that(desk: Desk) -> None:
+    hub = desk.network.hosts["hub1"]
+    hub.advertised_address = IPv4Address(OTHER)
+    assert read_drift(desk) == (4, ["guests"])
+    assert f"restricts its exit for its new address, {OTHER}" in desk.succeed("apply").screen
+    assert IPv4Address(OTHER) in hub.guest_interface.outer_addresses
+    assert read_drift(desk) == (0, [])
+
+
 def test_the_filter_is_in_place_before_a_guest_is_admitted(desk: Desk) -> None:
     desk.network.hosts["hub1"].exit_filter = ExitFilter()
     desk.network.hosts["hub1"].faults["FilterExit"] = lambda: Outcome(0, encode(Refusal(text="disk full")), "")

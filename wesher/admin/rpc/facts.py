@@ -156,6 +156,7 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
         public_key=_parse_optional_key(helper.find("public-key")),
         gossip_key=_parse_optional_key(helper.find("gossip-key")),
         address=status.node.overlay_addr,
+        advertised_address=status.node.gossip_addr.ip,
         is_hidden=status.node.hidden,
         is_approved=bool(status.node.approved),
         members=tuple(other_members),

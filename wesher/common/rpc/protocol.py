@@ -231,6 +231,7 @@ class Running:
     public_key: Key | None  # None without an owner, like the next
     gossip_key: Key | None
     address: Address
+    advertised_address: Address | None = None  # outside the mesh, which behind NAT is its router's
     is_hidden: bool
     is_approved: bool
     members: tuple[Member, ...]

@@ -261,10 +261,15 @@ class HubChange:
         if not present.is_from_file:
             return _Difference(f"serves {place} from the file")
 
-        # A guest that uses this node as its exit to the internet must not reach the node's own public addresses.
-        is_exit = any(guest.has_exit for guest in self.facts.guests)
-        if is_exit and _is_new_outer_address(wanted.host, present):
-            return _Difference(f"restricts its exit for its new address, {wanted.host}")
+        # A guest that uses this node as its exit to the internet must not reach the node's own public addresses. Behind
+        # NAT, those are the router's, and can change at any time.
+        if any(guest.has_exit for guest in self.facts.guests):
+            hosts = [wanted.host]
+            if self.facts.running and self.facts.running.advertised_address:
+                hosts.append(str(self.facts.running.advertised_address))
+            for host in hosts:
+                if _is_new_outer_address(host, present):
+                    return _Difference(f"restricts its exit for its new address, {host}")
         return None
 
 
