@@ -1,4 +1,8 @@
-"""The answer of `access`: a row for each rule in force, with the nodes and guests that it lets through."""
+"""The answer of `wesher-owner access`: a row for each rule in force, with the nodes and guests that it lets through.
+
+A *destination* is a node whose rules are shown, and a *source* is a node or guest that might connect to it. A guest's
+`reach` is the list of networks to which its hub forwards its packets.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,12 @@ class Destination(NamedTuple):
 
 
 def list_destinations(fleet: Fleet) -> list[Destination]:
-    """Return the chosen nodes, and then the members without a login, as far as their rules are known."""
+    """Return the nodes whose rules `access` shows: those that the user has chosen, and then the members without a
+    login.
+
+    A node whose rules are unknown is left out. The nodes of one token become a single destination if they have the same
+    rules.
+    """
     destinations = []
     for name in fleet.chosen:
         node = fleet.nodes.get(name)
@@ -94,8 +103,8 @@ def list_destinations(fleet: Fleet) -> list[Destination]:
 class AccessView:
     """Collects the rows of the table, and a sentence for each port that the user has asked about.
 
-    Only the devices that match the `patterns` are shown as sources. `word` is the value of --from that these stand for,
-    or "" if it wasn't given.
+    `word` is the value of --from, or "" without that option, and `patterns` are the names that it stands for. Only the
+    devices that match those are shown as sources.
     """
 
     def __init__(self, fleet: Fleet, word: str, patterns: Sequence[str]) -> None:
@@ -128,15 +137,18 @@ class AccessView:
         self._permissions += added
 
     def _list_permissions(self, destination: Destination, port: int | None) -> Iterator[Permission]:
-        """Yield a permission for each of the destination's rules or, given a `port`, for each that opens that on the
-        node itself. With --from, a rule is left out if it names none of those devices."""
+        """Yield a row of the table for each of the destination's rules.
+
+        Given a `port`, only the rules that open it on the node itself are included. With --from, a rule is left out if
+        it names none of the selected devices.
+        """
         policy = destination.policy
         node = destination.nodes[0]
-        if not policy.grants and not port and not self._word:
+        if not policy.grants and not port and not self._word:  # it admits nobody, which deserves a row too
             yield Permission(destination.label, None, None, "none", admits=[], subnets=[])
 
         addresses = [ip_network(node.address) for node in destination.nodes if node.address]
-        own_peers = self._list_own_peers(node.name)
+        known_peers = self._label_known_peers(node.name)
         for admission in self._access.list_admissions(node.name, policy):
             target = admission.grant.target
             if port and not (target.applies_to(locate(node, policy)) and target.intersect(Target.at(port))):
@@ -148,7 +160,8 @@ class AccessView:
             if target.destination is None and not port:
                 subnets = drop_guest_nets(policy.subnets, self._fleet.inventory)
 
-            peers = self._label_peers(admission.nodes, destination, own_peers)
+            # A rule for a subnet is of no use to a node that has no route there, so such nodes are listed separately.
+            peers = self._label_peers(admission.nodes, destination, known_peers)
             routed_subnets = [target.destination] if target.destination and not port else subnets
             unrouted = {}
             if routed_subnets:
@@ -158,8 +171,8 @@ class AccessView:
             else:
                 admitted = [label for name, label in peers.items() if name not in unrouted]
 
-            reached = [target.destination] if target.destination else [*addresses, *subnets]
-            admitted += self._label_guests(admission, node.name, reached)
+            opened_networks = [target.destination] if target.destination else [*addresses, *subnets]
+            admitted += self._label_guests(admission, node.name, opened_networks)
             if self._word and not admitted and not unrouted:
                 continue
 
@@ -179,27 +192,35 @@ class AccessView:
         return all(self._access.lacks_route(source, gateway, subnet) for gateway in gateways for subnet in subnets)
 
     @cached_property
-    def _peers_of_mesh(self) -> Mapping[str, str]:
-        """What to show for each node among the sources, going by what all nodes say about it."""
+    def _labels_of_all_nodes(self) -> Mapping[str, str]:
+        """The label of each node that is selected as a source, by its name, according to all nodes' reports."""
         return self._label_members(self._access.everyone.values())
 
-    def _list_own_peers(self, name: str) -> Mapping[str, str]:
-        """Like `_peers_of_mesh`, going by what the node `name` says, if we have asked it."""
+    def _label_known_peers(self, name: str) -> Mapping[str, str]:
+        """Return the label of each selected source that the node `name` knows as a peer, by the source's name.
+
+        A node can only be reached by the peers that it knows, so we go by its own list of members. If we haven't asked
+        it, or it has left the healthy members out of a brief answer (`omitted_members`), the other nodes' lists fill
+        the gap.
+        """
         node = self._fleet.running.get(name)
         if node is None or (node.omitted_members and not node.members and not node.unsigned):
-            return self._peers_of_mesh
+            return self._labels_of_all_nodes
 
         # Anyone with the cluster key can join under a name in `unsigned`, so show what that would give access to.
         members = {name: Member(name=Name(name), state="left") for name in list_unsigned_names(node.unsigned)}
         members |= {member.name.raw: member for member in node.members}
-        own_peers = self._label_members(members.values())
+        own_labels = self._label_members(members.values())
         if not node.omitted_members:
-            return own_peers
-        return {name: label for name, label in self._peers_of_mesh.items() if name not in members} | own_peers
+            return own_labels
+        return {name: label for name, label in self._labels_of_all_nodes.items() if name not in members} | own_labels
 
     def _label_members(self, members: Collection[Member]) -> dict[str, str]:
-        """Return what to show for those of the members that are among the sources. One that is offline counts, because
-        it has its rights again when it returns."""
+        """Return a label such as `web1` or `web1 (not approved)` for each member that is selected as a source, by its
+        name.
+
+        A revoked member is left out. One that is offline counts, because it has its rights again when it returns.
+        """
         labels = {}
         for member in members:
             if member.state != "revoked" and self._patterns.find(member.name.raw):
@@ -208,17 +229,21 @@ class AccessView:
         return labels
 
     def _label_peers(self, names: Sequence[str], destination: Destination, peers: Mapping[str, str]) -> dict[str, str]:
-        """Return what to show for those of the admitted `names` that are the destination's `peers`. A node is not its
-        own peer, but the nodes of a token are each other's."""
+        """Return the labels of the nodes that a rule admits (`names`) and that the destination has among its `peers`.
+
+        A single node is never listed as its own source, but the nodes of a token can reach each other.
+        """
         own_name = destination.nodes[0].name if len(destination.nodes) == 1 else None
         return {name: peers[name] for name in names if name in peers and name != own_name}
 
-    def _label_guests(self, admission: Admission, node: str, reached: Sequence[Network]) -> list[str]:
-        """Return what to show for those of the admitted guests that are among the sources, and whose hub forwards their
-        packets to one of the `reached` networks."""
+    def _label_guests(self, admission: Admission, node: str, opened_networks: Sequence[Network]) -> list[str]:
+        """Return a label such as `bob (guest of hub1)` for each selected guest that can use one of the `node`'s rules.
+
+        The rule must admit the guest, and its hub must forward its packets to one of the `opened_networks`.
+        """
         routed_reaches = set()
         for reach in self._reaches:
-            if any(network.overlaps(other) for network in reach for other in reached):
+            if any(network.overlaps(opened) for network in reach for opened in opened_networks):
                 routed_reaches.add(reach)
 
         # Nodes that have the same policy share their admissions, and usually the answer.
@@ -233,6 +258,7 @@ class AccessView:
 
     @cached_property
     def _reaches(self) -> Collection[tuple[Network, ...]]:
+        """The distinct values of `reach` among the selected guests. Many share one, which is then only tested once."""
         return {served.guest.reach for served in self._guests}
 
     def _describe_port(self, destination: Destination, port: int, permissions: Sequence[Permission]) -> str:
@@ -257,6 +283,8 @@ class AccessView:
         return {port for facts in self._fleet.facts.values() for port in facts.saved_settings.own_ports}
 
     def to_json(self) -> dict[str, object]:
+        """Return the result of `access --json`. `rules` has the rows of the main table, and `exits` has what guests can
+        reach at the nodes' public addresses."""
         names = {name for destination in self._destinations for name in destination.names}
         return {
             "rules": [permission._asdict() for permission in self._permissions],
@@ -266,7 +294,9 @@ class AccessView:
         }
 
     def describe(self) -> list[terminal.Shown]:
-        """Return a summary, the table of permissions, the members without a login, and the notes about guests."""
+        """Return the result of `access`: the sentences that answer the user's question, the table of rules, the members
+        without a login, what guests reach through exit nodes, and the notes about guests."""
+        # If --from has selected no rule at all, say so instead of printing nothing.
         parts: list[terminal.Shown] = list(self._answers)
         is_all_closed = not self._permissions and not self._fleet.failures  # a node that has failed may have open ports
         if not parts and self._word and self._destinations and is_all_closed:
@@ -292,7 +322,8 @@ class AccessView:
         return parts
 
     def _list_guest_notes(self) -> Iterator[str]:
-        """Yield, for each hub, when its guests expire, and that root on it can pose as them."""
+        """Yield the notes about each hub's guests: when their access expires, and that root on the hub can pose as
+        them."""
         inventory = self._fleet.inventory
         for hub in dict.fromkeys((*inventory.guest_nets, *(served.via for served in self._guests))):
             guests = [served.guest for served in self._guests if served.via == hub]
@@ -308,7 +339,11 @@ class AccessView:
 
 
 def show_caveats(fleet: Fleet) -> None:
-    """Warn of whatever may make the rights in the table differ from what devices really reach."""
+    """Warn of whatever may make the rights in the table differ from what devices really reach.
+
+    That is a node that accepts names without approval, guests that differ from the file or won't expire on time, and a
+    host's own firewall.
+    """
     chosen_facts = {name: fleet.facts[name] for name in fleet.chosen if name in fleet.running}
     for name, facts in chosen_facts.items():
         node = fleet.running[name]

@@ -43,9 +43,10 @@ def compare_resets(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
 
 
 def compare_guest_routes(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
-    """Yield a row for each change to the routes of guests, and then a row for each new access to a subnet.
+    """Yield a row for each change to the routes in the guests' apps, and then a row for each new access to a subnet.
 
-    Guests with the same change share a row. Only the guests that are in both files are compared.
+    Guests with the same change share a row. Only the guests that are in both files are compared, and one that was
+    renamed is recognised by its key.
     """
     old_routes = _select_all_routes(old)
     new_routes = _select_all_routes(new)
@@ -72,6 +73,7 @@ def compare_guest_routes(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
 
 
 def _select_all_routes(file: MeshFile) -> dict[str, tuple[Network, ...]]:
+    """Return the networks that each of the file's guests should send through its tunnel, by the guest's name."""
     routes: dict[str, tuple[Network, ...]] = {}
     for hub in file.inventory.guest_nets:
         routes |= select_guest_routes(file, hub)

@@ -1,4 +1,7 @@
-"""Say in words what a change of settings opens and closes."""
+"""Say in words what a change of settings opens and closes, so that the user can review it.
+
+A *gain* is access that a node grants after the change and didn't before, and a *loss* is the reverse.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ _MAX_LISTED_GUESTS: Final = 20  # more of them are shown as their group, if they
 
 
 class GroupNames:
-    """Puts the file's groups back into rules, in which the nodes only have their members."""
+    """Shows a rule with the name of a group, such as `@admins`, as the user wrote it in the mesh file.
+
+    The nodes know nothing of groups. In their rules, each group has been replaced with its members.
+    """
 
     def __init__(self, inventory: Inventory) -> None:
         groups = reversed(list(inventory.groups.items()))  # so that the first of two equal groups wins
@@ -69,6 +75,8 @@ class EffectWording:
         return effects
 
     def to_json(self, change: NodeChange) -> dict[str, object]:
+        """Return a node's change for --json: each setting's old and new value, the effects in words, and a flag for
+        each of the two cases that open every port."""
         return {
             "changes": [{"setting": option.name, "old": old, "new": new} for option, old, new in change.changes],
             "effects": [effect.strip() for effect in self.list_effects(change)],
@@ -77,7 +85,7 @@ class EffectWording:
         }
 
     def _describe_rules(self, change: NodeChange) -> Iterator[str]:
-        """Yield what the new access rules open to nodes, and what they close."""
+        """Yield what the new access rules open to other nodes, and what they close."""
         before = change.before
         after = change.after
         if change.turns_filtering_off:
@@ -90,35 +98,43 @@ class EffectWording:
                 yield f"  {self._describe_grant(change, grant, 'from')}"
             return
 
-        # What guests gain, and what the added subnets open, follows in full.
+        # Gains for guests, and gains in added subnets, are skipped here, because `list_effects` adds those next.
         former_guests = before.guest_names - after.guest_names - self._inventory.guests.keys()
         for gain in change.gains:
-            names = self._drop_idle_names(gain, with_guest=before, without_guest=after)
-            # A node only inherits a former guest's rights if the file lists it. Otherwise the plan has an obstacle.
-            heirs = [name for name in names if name in former_guests and not self._inventory.find_node(name)]
-            if heirs:
-                yield f"would open {gain.target} to any node called {', '.join(heirs)}"
+            names = self._drop_nonexistent_nodes(gain, with_guest=before, without_guest=after)
+            # A rule that still names a removed guest would admit any node that takes the name. Unless the file lists
+            # such a node, the plan is refused for that, so we say "would".
+            vacated_names = [name for name in names if name in former_guests and not self._inventory.find_node(name)]
+            if vacated_names:
+                yield f"would open {gain.target} to any node called {', '.join(vacated_names)}"
 
-            names = [name for name in names if name not in self._inventory.guests and name not in heirs]
+            names = [name for name in names if name not in self._inventory.guests and name not in vacated_names]
             if names and gain.target.destination not in change.added_subnets:
                 yield f"opens {self._describe_grant(change, gain.with_names(names), 'to', since=before)}"
         for loss in change.losses:
-            if names := self._drop_idle_names(loss, with_guest=after, without_guest=before):
+            if names := self._drop_nonexistent_nodes(loss, with_guest=after, without_guest=before):
                 yield f"no longer allows {loss.target} from {self._groups.describe(names)}"
 
-    def _drop_idle_names(self, grant: Grant, *, with_guest: Policy, without_guest: Policy) -> list[str]:
-        """Return the names in a gain or a loss, without those that merely pass between a guest and a node, when there
-        is no such node and no token could admit one."""
-        passing_names = with_guest.guest_names - without_guest.guest_names
+    def _drop_nonexistent_nodes(self, grant: Grant, *, with_guest: Policy, without_guest: Policy) -> list[str]:
+        """Return the names in a gain or a loss, without those of nodes that can't exist.
+
+        A name in a rule means a guest if there is one, and otherwise a node. So adding the guest `bob` formally takes
+        access from a node `bob`, and removing the guest grants it. That is only worth mentioning if there is such a
+        node, or a token could admit one. `with_guest` is the side of the change that has such guests.
+        """
+        switching_names = with_guest.guest_names - without_guest.guest_names
         names = []
         for name in grant.names:
-            is_passing = name in passing_names and with_guest.allows(FromGuest(name), grant.target)
-            if not is_passing or self._nodes.select([name]) or matches(self._tokens, name):
+            only_switches = name in switching_names and with_guest.allows(FromGuest(name), grant.target)
+            if not only_switches or self._nodes.select([name]) or matches(self._tokens, name):
                 names.append(name)
         return names
 
     def _describe_guests(self, change: NodeChange) -> Iterator[str]:
-        """Yield what the change opens to guests, or would open if their hub had the route, and whom it drops."""
+        """Yield what the change opens to guests, and which guests the node no longer admits.
+
+        A rule for a subnet only takes effect if the guest's hub has a route there, and otherwise gets a "would open".
+        """
         guests = self._inventory.guests
         names_by_gain: dict[tuple[Target, str], list[str]] = {}
         for target, names in change.guest_gains.items():
@@ -130,11 +146,12 @@ class EffectWording:
             noun = "guest" if len(names) == 1 else "guests"
             who = ", ".join(names) if len(names) <= _MAX_LISTED_GUESTS else self._groups.describe(names)
             opening = f"{target} to {who} ({noun} of {hub})"
-            reach = list_reach(self._file, hub)
+            hub_networks = list_reach(self._file, hub)  # where the hub can forward its guests' packets
             if target.destination is None:
-                reached_subnets = [subnet for subnet in self._list_kept_subnets(change) if _overlaps(subnet, reach)]
+                kept_subnets = self._list_kept_subnets(change)
+                reached_subnets = [subnet for subnet in kept_subnets if _overlaps(subnet, hub_networks)]
                 yield f"opens {opening}{_mention_subnets(reached_subnets)}"
-            elif _overlaps(target.destination, reach):
+            elif _overlaps(target.destination, hub_networks):
                 yield f"opens {opening}"
             else:
                 yield f"would open {opening}, if {hub} accepted that subnet"
@@ -157,6 +174,8 @@ class EffectWording:
                 yield f"  {self._describe_grant(change, grant, 'to')}"
 
     def _list_kept_subnets(self, change: NodeChange) -> list[Network]:
+        """Return the subnets that the node advertises both before and after the change. A rule without a destination
+        opens its ports in these too."""
         kept_subnets = [subnet for subnet in change.after.subnets if subnet in change.before.subnets]
         return drop_guest_nets(kept_subnets, self._inventory)
 
@@ -195,7 +214,10 @@ def _mention_subnets(subnets: Sequence[Network]) -> str:
 
 
 def describe_changes(changes: Mapping[str, NodeChange], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
-    """Return the effects of the nodes' changes, followed by their settings. `names` are as for `EffectWording`."""
+    """Return a table of what the nodes' changes open and close, followed by a table of the settings that change.
+
+    `names` are those of the mesh's nodes, and the patterns of its tokens.
+    """
     return terminal.join_paragraphs(describe_effects(changes, file, names), describe_settings(changes, file.inventory))
 
 
@@ -226,6 +248,7 @@ def describe_settings(changes: Mapping[str, NodeChange], inventory: Inventory) -
 
     @cache
     def describe_rules(text: str) -> str:
+        """Return a value of `allow` as a list of rules, with the names of the file's groups put back."""
         settings = Settings().with_values({"allow": text})
         if settings.is_invalid("allow"):  # the node has chosen this text
             return "invalid rules"
@@ -245,6 +268,8 @@ def describe_settings(changes: Mapping[str, NodeChange], inventory: Inventory) -
             if _follows_from_guests(change, inventory):
                 derived_settings.append(change.option.name)
                 continue
+
+            # A setting whose value stays the same is listed because it starts or stops coming from the file.
             if change.old != change.new:
                 new = describe_value(change, change.new)
             elif change.new:
@@ -265,7 +290,11 @@ def describe_settings(changes: Mapping[str, NodeChange], inventory: Inventory) -
 
 
 def _follows_from_guests(change: Change, inventory: Inventory) -> bool:
-    """Return whether all that is added or removed is something that the mesh file derives from its guests."""
+    """Return whether a change merely follows from the file's guests, and wasn't written by the user.
+
+    The file derives the whole setting `guests`, and the entries for the guests' networks in `routes` and
+    `accept-routes`.
+    """
     if change.option.name == "guests":
         return True
 

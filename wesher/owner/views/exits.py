@@ -1,4 +1,9 @@
-"""What guests reach through their exits at the nodes' public addresses, by the filters that are in force."""
+"""Show what guests can reach at the nodes' public addresses by way of an exit node.
+
+A guest with an exit sends its Internet traffic through its hub. That traffic bypasses the other nodes' access rules,
+and their firewalls may trust the hub's address, so the hub has a filter for their public addresses. This module goes by
+the filters that are in force.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +36,14 @@ class ExitAccess(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ExitView:
-    """Answers for those of the `guests` that have an exit. `facts` include those of their serving nodes."""
+    """Describes what the `guests` reach through their exits, and ignores those that have none. `facts` must include
+    their hubs."""
 
     facts: Mapping[str, Facts]
     guests: Sequence[ServedGuest]
 
     def _group_by_hub(self) -> dict[str, list[Guest]]:
+        """Return the guests that have an exit and haven't expired, by the name of their hub."""
         guests_by_hub: dict[str, list[Guest]] = {}
         for via, guest in self.guests:
             if guest.has_exit and not guest.is_expired:
@@ -51,7 +58,11 @@ class ExitView:
         return ExitFilter()
 
     def list_access(self, nodes: Collection[str], asked_ports: Ports = ALL_TRAFFIC) -> Iterator[ExitAccess]:
-        """Yield which of the `asked_ports` are open at each filtered address of these nodes."""
+        """Yield which of the `asked_ports` the guests can reach at each public address of the `nodes` that a hub
+        filters.
+
+        Guests of one hub share an entry if the same ports are open to them.
+        """
         for hub, guests in self._group_by_hub().items():
             exit_filter = self._get_filter(hub)
             open_ports = {guest.name: exit_filter.find_open_ports(guest.name.raw) for guest in guests}
@@ -66,7 +77,11 @@ class ExitView:
                     yield ExitAccess(node, str(address), text, hub, names)
 
     def describe_port(self, nodes: Collection[str], port: int) -> Iterator[str]:
-        """Yield a sentence for each exit that leaves this port of the nodes open, or may."""
+        """Yield a sentence for each exit through which guests can reach this port at a public address of the `nodes`.
+
+        If a hub filters no address of a node, we don't know whether that node has one, so the sentence starts with
+        "If".
+        """
         for access in self.list_access(nodes, ((port, port),)):
             if access.ports != "none":
                 guests = abbreviate_list(access.admits, 20)
@@ -77,11 +92,16 @@ class ExitView:
                 yield f"If it has a public address, the exit of {hub} lets {guests} through to it there."
 
     def _list_unfiltered(self, hub: str, nodes: Collection[str]) -> list[str]:
+        """Return those of the `nodes`, other than the hub itself, for which the hub's filter has no public address."""
         filtered = {entry.node for entry in self._get_filter(hub).entries}
         return [node for node in nodes if node != hub and node not in filtered]
 
     def list_notes(self, nodes: Collection[str], inventory: Inventory) -> Iterator[str]:
-        """Yield the notes about each exit node. `nodes` are those in question that have access rules."""
+        """Yield the notes about each exit node: whom it serves, which of the `nodes` it doesn't protect, and which
+        addresses it still filters for nodes that have left the file.
+
+        Only pass `nodes` that have access rules, since the others have nothing to bypass.
+        """
         for hub, guests in self._group_by_hub().items():
             names = abbreviate_list([guest.name for guest in guests])
             yield (
@@ -103,6 +123,7 @@ class ExitView:
                 yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
 
     def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:
+        """Return how to make the hub filter a public address that it doesn't filter yet."""
         if not all(guest.is_from_file for guest in guests):
             return "To change that, adopt the guests as `wesher-owner plan` describes."
         if self.facts[hub].exit_filter is None:

@@ -13,8 +13,11 @@ from wesher.owner.fleet.drift import predict_settings
 
 
 def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes: bool = False) -> None:
-    """Warn where a node's own firewall closes what the file's rules and assertions open. The findings that are mere
-    notes are only included `with_notes`."""
+    """Warn where a node's own firewall closes a port that the file's rules or assertions open.
+
+    The warnings contain the nodes' own words, so they are shown as quotes. Findings that are mere notes are only
+    included `with_notes`.
+    """
     for name, node_facts in facts.items():
         if node_facts.ingress is None:
             continue

@@ -39,6 +39,7 @@ class GuestReport(NamedTuple):
 
     @property
     def row(self) -> tuple[object, ...]:
+        """The guest's cells in the table, in the order of GUEST_HEADINGS."""
         if self.last_handshake_s is not None:
             age = f"{format_duration(self.last_handshake_s)} ago"
         elif self.not_seen_s is not None:
@@ -49,6 +50,7 @@ class GuestReport(NamedTuple):
         return self.name, self.via, self.address or "", age, file, self._describe_expiry()
 
     def _describe_expiry(self) -> Span:
+        """Return the cell under EXPIRES, which is empty if no node serves the guest."""
         if self.expired is None:
             return Span("")
         if self.expired:
@@ -57,16 +59,24 @@ class GuestReport(NamedTuple):
 
 
 def describe_absence(link_age_s: int) -> str:
-    """Return what is known of a guest without a handshake, since its node forgets them all when it reboots."""
+    """Return "not seen since TIME" for a guest of which its hub has no handshake on record.
+
+    A hub only remembers the handshakes since its interface for guests came up, `link_age_s` ago, so we can't say
+    "never".
+    """
     since = time.gmtime(max(0, time.time() - link_age_s))
     return time.strftime("not seen since %Y-%m-%d %H:%M UTC", since)
 
 
 def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestReport]:
-    """Return the guests that match the `patterns`, or whose hubs do, sorted by name."""
+    """Return a report for each guest that matches the `patterns`, or whose hub does, sorted by name.
+
+    That covers the guests that the hubs serve, and those that are only in the mesh file.
+    """
     inventory = fleet.inventory
     retired_keys = {key for node in fleet.facts.values() for key in node.retired.keys}
 
+    # Start with the guests that the hubs serve, and compare each with the file.
     reports = []
     for hub, facts in fleet.facts.items():
         changing_names = {change.guest for change in HubChange.of(fleet.file, facts, fleet.now).list_changes()}
@@ -94,12 +104,14 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
             )
             reports.append(report)
 
+    # Add the file's other guests. If a hub hasn't answered, we can't tell whether it serves them.
     served = {(report.name, report.via) for report in reports}
     for name, entry in inventory.guests.items():
         if (name, entry.via) not in served:
             verdict = "not applied" if entry.via in fleet.facts else "unknown"
             reports.append(GuestReport(name, entry.via, str(entry.address), last_handshake_s=None, file=verdict))
 
+    # Select by the patterns. A guest whose key in the file was revoked is shown as such, whatever its hub serves.
     revoked_names = {name for name, entry in inventory.guests.items() if entry.public_key in retired_keys}
     index = PatternIndex([(patterns, True)])
     selected = []
@@ -110,7 +122,11 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
 
 
 def list_missing_copies(fleet: Fleet) -> Iterator[str]:
-    """Yield a warning for each hub that the user couldn't replace without editing its devices."""
+    """Yield a warning for each hub of whose guest-key the user has no copy.
+
+    The devices know their hub by that key. If the hub were lost, its replacement would need a new one, and every device
+    would have to be edited.
+    """
     for name, served in fleet.inventory.guest_nets.items():
         interface = fleet.facts[name].guest_interface if name in fleet.facts else None
         if served.key is None and interface is not None and fleet.inventory.list_guests_of(name):
@@ -126,7 +142,8 @@ def list_missing_copies(fleet: Fleet) -> Iterator[str]:
 
 
 def describe_adoption(hub: HubChange) -> list[terminal.Shown]:
-    """Return an explanation of a hub's guests that were added by hand, and the lines that put them into the file."""
+    """Return how to adopt the guests that were added on a hub by hand: an explanation, and the sections to paste into
+    the mesh file."""
     explanation = (
         f"{hub.node} has guests that were added by hand, and so have all its rights: "
         f"{abbreviate_list([guest.name for guest in hub.unlisted])}. Remove each with `wesher-owner revoke NAME`, or "

@@ -1,4 +1,9 @@
-"""The members without a login: a table of how they compare with the mesh file, and the commands that fix them."""
+"""Show how the members without a login compare with the mesh file, and the commands that fix them.
+
+These are machines that wesher-owner can't log in to, such as laptops and the nodes that a token has admitted. Other
+nodes ask them for their rules, but any fix has to be run on the member itself. Its *drift* is the list of settings in
+which it differs from the file, and it is *waived* if the user has accepted that with --allow-drift.
+"""
 
 from __future__ import annotations
 
@@ -61,10 +66,11 @@ def describe_members(
     headings: Sequence[str] = (),
     list_cells: Callable[[str, list[Member]], Sequence[object]] = lambda *_: (),
 ) -> list[terminal.Shown]:
-    """Return a table with one row for each member or token, followed by the fixes.
+    """Return a table of the members without a login, followed by the fixes that they need.
 
-    The table has a further column for each of the `headings`. Given a row's label and members, `list_cells` returns
-    its cells in those columns.
+    A row's label is a member's name, or a token's pattern such as `web-*`, since all nodes of a token share one row.
+    The caller can add a column for each of the `headings`: `list_cells` gets a row's label and members, and returns its
+    cells in those columns.
     """
     states_by_label: dict[str, list[MemberState]] = {token: [] for token in fleet.selected_tokens}
     for state in fleet.members:
@@ -90,7 +96,10 @@ def describe_members(
 
 
 def _summarise(file: MeshFile, label: str, states: Sequence[MemberState]) -> Span:
-    """Return the last cell of a row: a member's verdict, or how many of a token's nodes have each verdict."""
+    """Return the last cell of the row for `label`, which says how its members compare with the file.
+
+    For a single member, that is its verdict with any notes. For a token, it is how many nodes have each verdict.
+    """
     if not states:
         if file.select_policy(label).is_wide_open:
             return Span("no nodes; the file leaves them wide open")
@@ -99,7 +108,7 @@ def _summarise(file: MeshFile, label: str, states: Sequence[MemberState]) -> Spa
     names_by_verdict: dict[str, list[Name]] = {}
     for state in states:
         notes: list[str] = []
-        if state.silence:
+        if state.silence:  # why it has reported no rules, such as "offline"
             notes.append(state.silence)
         if state.verdict is Verdict.WIDE_OPEN and not state.drift:
             notes.append("as in the file")
@@ -118,6 +127,11 @@ def _summarise(file: MeshFile, label: str, states: Sequence[MemberState]) -> Spa
 
 
 def members_to_json(states: Sequence[MemberState]) -> list[dict[str, object]]:
+    """Return the list `members` in the output of --json (docs/reference/json.md).
+
+    `rules` is the verdict, such as "matching". If a member has reported no rules, `reason` says why, and its `drift` is
+    None, because that is then unknown.
+    """
     return [
         {
             "name": str(state.member.name),
@@ -132,7 +146,11 @@ def members_to_json(states: Sequence[MemberState]) -> list[dict[str, object]]:
 
 
 def require_in_force(states: Sequence[MemberState]) -> None:
-    """Raise NotInForce if any of these members differs from the file, or may. `describe_members` has the details."""
+    """Make the command fail, with NotInForce, if any of these members differs from the file, or is online but hasn't
+    answered. A member that is waived doesn't count.
+
+    The error refers to the fixes of `describe_members`, so show those first.
+    """
     failures = [state for state in states if state.is_failure]
     if not failures:
         return
@@ -142,6 +160,7 @@ def require_in_force(states: Sequence[MemberState]) -> None:
     verb = "is not" if is_certain else "may not be"
     message = f"the file {verb} in force on {abbreviate_list(labels)}; fix that as shown above"
 
+    # --allow-drift never excuses an owner that the file lacks, so don't suggest it for such a member.
     waivable = [failure.label for failure in failures if not failure.other_owners]
     if waivable:
         message += f", or accept it for now, as in --allow-drift {shlex.quote(waivable[0])}"
@@ -154,14 +173,15 @@ def _list_fixes(file: MeshFile, state: MemberState) -> Iterator[_Fix]:
     if state.member.token:  # such a node may be replaced at any time, so its template must change too
         action = "update the user data or ConfigMap, and run this there:"
 
-    if state.silence is not None:
+    if state.silence is not None:  # it hasn't reported its rules
         yield _Fix(
             "it may not be approved, its firewall may drop the question, or another node may have "
             "advertised a false address for it; to learn more, run there:",
             ("sudo wesher status --check",),
         )
 
-    # This comes before the rules, because `wesher set` refuses rules and gateways that `unsigned` would undermine.
+    # The setting `unsigned` lists the names that need no approval. Its fix comes before that of the rules, because
+    # `wesher set` refuses rules and gateways that it would undermine.
     if state.unsigned_fix:
         yield _Fix(
             f"anyone with the cluster key can connect under a name that is not a Go node's; {action}",
@@ -209,9 +229,11 @@ def _list_rule_fixes(file: MeshFile, state: MemberState) -> Iterator[_Fix]:
 
 
 def _list_assignments(file: MeshFile, state: MemberState) -> Iterator[_Assignment]:
-    """Yield the arguments of `wesher set` that give a member the file's rules, guests and routes to those.
+    """Yield the arguments of `wesher set` that give a member the file's rules, its guests, and the routes to those
+    guests.
 
-    What is set or added comes from the file alone, so a node that lies about the member can't open anything.
+    Every value that is set or added comes from the file. The member's report only decides what is removed, so a node
+    that forges that report can't get the user to open anything.
     """
     settings = file.select(state.name)
     wanted = file.select_policy(state.name)

@@ -25,7 +25,10 @@ NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
 
 
 def show_findings(plan: Plan) -> None:
-    """Show the plan's warnings, and how to adopt any guests that were added by hand. Its obstacles become errors."""
+    """Show the plan's warnings, and how to adopt any guests that were added by hand.
+
+    Findings that forbid the change (`plan.obstacles`) are left to the caller, which raises them as errors.
+    """
     for finding in plan.findings:
         if finding.is_quoted:
             terminal.quote(finding.subjects[0].raw, [finding.text])
@@ -39,7 +42,11 @@ def show_findings(plan: Plan) -> None:
 
 
 def show_review(plan: Plan) -> None:
-    """Quote the nodes' own warnings and their closed ports, and say what the containers need."""
+    """Show what the nodes have said when they checked their parts of the plan: their warnings, and the ports that their
+    own firewalls close.
+
+    A node in containers can't change its own settings, so this also prints the variables with which to recreate it.
+    """
     for name, remarks in plan.remarks.items():
         terminal.quote(name, remarks)
     firewalls.quote_closed_ports(plan.file, {name: plan.fleet.facts[name] for name in plan.remarks})
@@ -74,16 +81,19 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
     inventory = plan.file.inventory
     yield make_guest_table(plan.guest_changes)
 
+    # A guest that is missing from the file is only cut off, which the user shouldn't mistake for a revocation.
     revoked_keys = plan.fleet.guest_history.revoked_keys
-    cut_off = [
-        guest.name for hub in plan.hubs.values() for guest in hub.missing if guest.public_key not in revoked_keys
-    ]
+    cut_off = []
+    for hub in plan.hubs.values():
+        cut_off += [guest.name for guest in hub.missing if guest.public_key not in revoked_keys]
     if cut_off:
         yield (
             f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
             "run: wesher-owner revoke NAME"
         )
 
+    # The `recipients` are the hubs that are about to get their guest-key. If devices know that key already, and this
+    # hub serves none of them yet, it takes them over from another machine, which may have been broken into.
     yield from describe_waiting(plan.waiting)
     for name in plan.recipients:
         hub = plan.hubs[name]
@@ -104,12 +114,16 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
 
 
 def describe_waiting(waiting: Mapping[str, str]) -> list[str]:
-    """Return an error for each hub that can't get its guest-key, given the reason for each."""
+    """Return an error for each hub that lacks its guest-key and can't get it now. `waiting` has the reasons, by hub."""
     return [f"{name} lacks the guest-key that the devices know, and {reason}" for name, reason in waiting.items()]
 
 
 def describe_withdrawal(plan: Plan) -> terminal.Table:
-    """Return what the hubs take from their guests before any setting changes."""
+    """Return a table of the access that the hubs would take away from their guests.
+
+    If the whole file can't be applied, the user is offered just this part. The `spared` guests are left as they are,
+    because this command's own logins run through them.
+    """
     rows = []
     for name, hub in plan.hubs.items():
         if leaving := list_leaving(hub, plan.spared[name]):
@@ -120,7 +134,10 @@ def describe_withdrawal(plan: Plan) -> terminal.Table:
 
 
 def describe_closing_exits(exits: Mapping[str, ExitChange]) -> terminal.Table:
-    """Return what the exit nodes close before any setting changes."""
+    """Return a table of what the exit nodes would close to their guests, without anything that they would open.
+
+    If the whole file can't be applied, the user is offered just this part.
+    """
     changes = []
     for change in exits.values():
         if change.closing:
@@ -160,7 +177,11 @@ def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collecti
 
 
 def plan_to_json(plan: Plan | None, errors: Mapping[str, object], applied: Collection[str] = ()) -> dict[str, object]:
-    """Return the result of `plan --json` or `apply --json`. There is no `plan` if the command has failed before."""
+    """Return the result of `plan --json` or `apply --json`.
+
+    `plan` is None if the command failed before it had one. `errors` are by node, and `applied` names the nodes that
+    have got their new settings.
+    """
     nodes = []
     guests = []
     members = []
@@ -177,7 +198,11 @@ def plan_to_json(plan: Plan | None, errors: Mapping[str, object], applied: Colle
 
 
 def conclude(plan: Plan, path: str) -> None:
-    """Say that the chosen nodes match the file at `path`. Raises CommandError if it has rules, but none runs wesher."""
+    """Tell the user that the chosen nodes match the mesh file at `path`.
+
+    Raises CommandError instead if the file has access rules but no node runs wesher, since nobody has then seen those
+    rules in force.
+    """
     if plan.file.has_rules and not plan.fleet.running:
         raise CommandError("none of these nodes runs wesher, so no rules were seen in force; see: wesher-owner status")
     if plan.fleet.chosen:

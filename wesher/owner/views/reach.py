@@ -1,10 +1,11 @@
-"""Show what a name will reach, before a command admits it to the mesh.
+"""Show what a new name will be able to reach, before a command admits it to the mesh.
 
 Rules go by names, so an approval can open ports although no setting changes: `weber-laptop` matches `web*`. The mesh
 file, and the settings that a node has saved or runs with, may all differ, and a right counts if any of them gives it.
+The names that are being admitted are the *newcomers*, and those to which a right applies are its *holders*.
 
-All this comes before a question, where a node must not choose any words (terminal.py). Of its settings, we therefore
-show only ports, subnets, and those patterns that match the name which the user has typed, or that are in the file.
+The user sees all this before a question, where a node must not choose any words (terminal.py). Of a node's settings, we
+therefore show only ports, subnets, and the patterns that match the name which the user has typed or are in the file.
 """
 
 from __future__ import annotations
@@ -39,7 +40,11 @@ class Destination(NamedTuple):
 
 
 class Right(NamedTuple):
-    """What a node grants to the names that match `pattern`. That is None if its settings restrict nothing."""
+    """Something that a node grants to the names that match `pattern`: access to ports, or being its gateway to a
+    subnet.
+
+    `pattern` is None if the node's settings don't restrict this to any names.
+    """
 
     pattern: str | None
     target: str  # ports, or the subnet for which such a name may be the gateway
@@ -52,7 +57,8 @@ Rights = dict[Right, Sequence[str]]
 
 
 class Row(NamedTuple):
-    """A right as it is shown. `deviation` says how the node differs from the file, and is "" if it doesn't."""
+    """A right as it is shown. `groups` are the file's groups through which the rule grants it. `deviation` says how the
+    node differs from the file, and is "" if it doesn't."""
 
     right: Right
     groups: tuple[str, ...]
@@ -137,12 +143,13 @@ def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[
 
 
 def _list_lines(destination: Destination, newcomers: Sequence[str], file: MeshFile) -> list[tuple[str, str]]:
-    """Return the effect and the reason of each right that a newcomer has at the destination."""
+    """Return the cells EFFECT and REASON for each right that a newcomer has at the destination, without repetitions."""
     lines = []
     for row in _list_rows(destination, file):
         pattern = row.right.pattern or "*"
         holders = [newcomer for newcomer in newcomers if overlaps([pattern], newcomer)]
-        # A destination that is new itself stays among several holders, so that all of them can share one line.
+        # Skip a right that a new node only grants to itself. If there are other holders, it stays in their list, so
+        # that the text is the same for every destination, and they can share a row.
         if _has_other_machine(holders, destination.name):
             lines.append((_describe_effect(row.right, holders), _describe_reason(row, holders)))
     return list(dict.fromkeys(lines))
@@ -176,7 +183,10 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
 
 
 def _read_rights(settings: Settings, advertised: Sequence[Network], inventory: Inventory) -> Rights:
-    """Return what these settings grant to other nodes: first ports, and then the right to be a gateway."""
+    """Return what these settings grant to other nodes: first ports, and then the right to be a gateway.
+
+    `advertised` are the subnets that the node is known to advertise, in case the settings lack them.
+    """
     policy = Policy.of(settings)
     subnets = tuple(drop_guest_nets(dict.fromkeys((*policy.subnets, *advertised)), inventory))
 
@@ -198,7 +208,11 @@ def _read_rights(settings: Settings, advertised: Sequence[Network], inventory: I
 
 
 def _find_groups(pattern: str | None, names: Collection[str], inventory: Inventory) -> tuple[str, ...]:
-    """Return the groups that contain `pattern`, and whose members are all among a rule's `names`."""
+    """Return the file's groups through which `pattern` may have got into a rule that has these `names`.
+
+    A node's rules only have the groups' members, so we look for the groups that contain `pattern` and are wholly in the
+    rule.
+    """
     groups = []
     for group, members in inventory.groups.items():
         patterns = {member.lower() for member in members}
@@ -244,5 +258,8 @@ def _describe_match(row: Row, pattern: str, holders: Sequence[str]) -> str:
 
 
 def _is_narrower(right: Right, holders: Sequence[str]) -> bool:
-    """Return whether the right is only for some of the names that the `holders`, such as a token's pattern, cover."""
+    """Return whether the right only applies to some of the names that the `holders` stand for.
+
+    For example, a rule for `web-eu*` only covers some of the machines that the token `web-*` admits.
+    """
     return right.pattern is not None and not all(matches([right.pattern], holder) for holder in holders)

@@ -67,7 +67,7 @@ class NodeReport:
 
 
 def report_nodes(fleet: Fleet) -> list[NodeReport]:
-    """Return a report for each chosen node with a login. The fleet must have been surveyed with its health."""
+    """Return the state of each chosen node that has a login. The survey must have asked the nodes for their health."""
     # If the file has no owners, the nodes should at least agree with each other.
     expected_owners = frozenset(fleet.inventory.owner_keys)
     if not expected_owners and fleet.running:
@@ -90,6 +90,11 @@ def report_nodes(fleet: Fleet) -> list[NodeReport]:
 
 
 def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes]) -> NodeReport:
+    """Return the report of a node on which wesher is running, with its problems and the settings in which it differs
+    from the file (`drift`).
+
+    `expected_owners` are the file's owners or, if it has none, those of most nodes.
+    """
     inventory = fleet.inventory
     facts = fleet.facts[name]
     node = fleet.running[name]
@@ -111,6 +116,7 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
     else:
         state = "ok"
 
+    # A brief answer only counts the members that are alive and well, in `omitted_members`, instead of listing them.
     peers = [member for member in census.list_members(node) if member.is_expected]
     policy = Policy.of(facts.settings_in_force)
     return NodeReport(
@@ -129,7 +135,10 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
 
 
 def _report_stopped(fleet: Fleet, name: str) -> NodeReport:
-    """Return the report of a node on which wesher isn't running. It has the state in which the others see it."""
+    """Return the report of a node on which wesher isn't running.
+
+    Its state is "failed" if another node suspects it or has declared it dead, and otherwise "left".
+    """
     facts = fleet.facts[name]
     members = census.chain_members(fleet.running.values())
     has_failed = any(member.name == facts.name and member.state in ("suspect", "failed") for member in members)
@@ -158,15 +167,18 @@ def report_members(fleet: Fleet) -> list[NodeReport]:
         if member.name in unlisted:
             problem = "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
             report = replace(report, problems=[problem])
-        if state.silence is None:
+        if state.silence is None:  # it has reported its rules
             report = replace(report, wide_open=state.verdict is Verdict.WIDE_OPEN, drift=state.drift)
         reports.append(report)
     return reports
 
 
 def find_subjects(fleet: Fleet, name: str) -> dict[str, set[str]]:
-    """Return the other nodes that each of a node's problems is about, by its text. A problem that names no other node
-    is left out."""
+    """Return which other nodes each of a node's problems is about, by the problem's text.
+
+    Callers use this to tell a node's own trouble from a symptom of another's. A problem that is about no other node is
+    left out.
+    """
     health = fleet.health.get(name)
     if health is None:
         return {}
@@ -179,8 +191,10 @@ def find_subjects(fleet: Fleet, name: str) -> dict[str, set[str]]:
 
 
 def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
-    """Return the report with the state "affected" if other nodes are the cause of all its problems, or else
-    unchanged."""
+    """Return the report with the state "affected" instead of "problem" if other nodes cause all of its problems.
+
+    That points the user to the nodes that need fixing. Any other report is returned unchanged.
+    """
     peers_by_problem = find_subjects(fleet, report.name)
     has_local_problem = any(problem not in peers_by_problem for problem in report.problems)
     if report.state != "problem" or has_local_problem or report.name in fleet.firewalled:
@@ -203,7 +217,11 @@ def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
 
 
 def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
-    """Return a node's report with whatever keeps its guests from connecting, if it is a hub."""
+    """Return a hub's report with a further problem or warning if its guests can't connect, or may not be able to.
+
+    `check` is the result of a test handshake with its guest-endpoint. The report of any other node is returned
+    unchanged.
+    """
     check = fleet.endpoints.get(report.name)
     if check is None:
         return report
@@ -226,6 +244,8 @@ def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
 
 
 def status_to_json(fleet: Fleet, reports: Sequence[NodeReport], guests: Sequence[GuestReport]) -> dict[str, object]:
+    """Return the result of `status --json`. `via` is the hub behind a guest-endpoint, and `waiting` names the machines
+    that have asked for approval."""
     endpoints = []
     for name, check in fleet.endpoints.items():
         endpoint = fleet.inventory.guest_nets[name].endpoint

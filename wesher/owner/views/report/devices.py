@@ -1,4 +1,4 @@
-"""The nodes and guests of a fleet, and the paths between the nodes."""
+"""The model behind the report: a fleet's nodes and guests as `Device` objects, and the paths between the nodes."""
 
 from __future__ import annotations
 
@@ -57,10 +57,11 @@ class Path(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Device:
-    """A node, or a guest if it has a `server`.
+    """A node, or a guest. A guest has its hub as its `server`, and the hub's record of it as `served`.
 
-    Where the page has no room for every device, it shows a `family` as one. That is the first of its `groups`, or else
-    the stem of its name, such as `web*` for web12.
+    `level` sets the device's colour and shape on the page, and `state` says the same in words. Where the page has no
+    room for every device, it shows a whole `family` as one. A device's family is the first of its `groups`, or else the
+    stem of its name, such as `web*` for web12.
     """
 
     number: int
@@ -162,7 +163,8 @@ class Mesh:
         return labels
 
     def _add(self, name: str, token: str = "") -> Device:
-        """Add a device, and return it. `token` is the pattern of the token that has admitted it, if any."""
+        """Create a device, assign it to its family, and return it. `token` is the pattern of the token that has
+        admitted it, if any."""
         groups = list(self._groups.find(name))
         if groups:
             family = groups[0]
@@ -250,7 +252,11 @@ class Mesh:
             yield guest
 
     def _set_guest_state(self, guest: Device, server: Device, *, is_listed: bool) -> None:
-        """Give a guest its level, state and notes. Only one that `is_listed` in the file can count as cut off."""
+        """Give a guest its level, state and notes, from what its hub (`server`) reports and whether that hub can be
+        reached.
+
+        Only a guest that `is_listed` in the file can count as cut off.
+        """
         facts = self.fleet.facts.get(server.name)
         if facts:
             guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
@@ -265,25 +271,35 @@ class Mesh:
                 guest.state = "cut off"
 
     def _is_cut_off(self, guest: Device, server: Device) -> bool:
-        """Return whether a guest can't reach the mesh. One that is connected evidently doesn't need the endpoint."""
+        """Return whether a guest can't reach the mesh, because its hub is down or the hub's endpoint has failed our
+        test.
+
+        A guest that is connected right now evidently gets through, whatever the test says.
+        """
         if server.is_down:
             return True
         check = self.fleet.endpoints.get(server.name)
         return check is not None and check.is_failure and guest.level is not Condition.OK
 
     def _fill_in_ordinary_paths(self) -> None:
-        """Store a direct path for each member that a node has left out of a brief answer, if it has tested that."""
-        listed: dict[Device, set[str]] = {}  # by the nodes that have left any out
+        """Store the direct paths that the nodes have left out of their answers.
+
+        To keep its answer brief, a node omits the ordinary members, which are alive, approved and reached directly. So
+        if it has tested its tunnels, every live node that it doesn't list has a direct path to it.
+        """
+        listed: dict[Device, set[str]] = {}  # for each node with a brief answer, the members that it does list
         for name, health in self.fleet.health.items():
             if self.running[name].omitted_members and health.broken is not None:
                 listed[self.nodes[name]] = {member.name.raw for member in self.running[name].members}
 
+        # First assume a direct path for every pair of which at least one end has given a brief answer.
         alive = [node for node in self.up if node.name in self.running or node.name in self.fleet.seen]
         for node in alive:
             node.paths = dict.fromkeys(alive if node in listed else listed, _DIRECT)
             node.paths.pop(node, None)
 
-        # A member that a node does list may have any path, or none, unless that member vouches for it in turn.
+        # Then remove the paths to the members that a node does list, which may not be direct. Such a path only stays if
+        # the other end has omitted this node, and so considers it direct.
         for node, names in listed.items():
             for peer in filter(None, map(self.nodes.get, names)):
                 if peer not in listed or node.name in listed[peer]:
@@ -339,7 +355,10 @@ def _judge_path(member: Member, relay: Device | None, broken_names: Collection[s
 
 @cache  # thousands of pairs share a few of these
 def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
-    """Return the kind and the text of a working path. `relay_name` is "" if it doesn't go through another node."""
+    """Return the kind and the text of a working path. `relay_name` is "" if it doesn't go through another node.
+
+    A path over TCP counts as relayed, even if it has no relay.
+    """
     if not relay_name:
         if reason == "over_tcp":
             return Path(PathKind.RELAYED, "over TCP")

@@ -1,4 +1,4 @@
-"""What needs attention. Each cause is one finding, however many nodes complain about it."""
+"""The report's list of what needs attention. Each cause is one finding, however many nodes complain about it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ CONDITIONS: Final = {
 """How the page marks a finding, and the nodes that it is about."""
 
 
-def _about(nodes: Sequence[Device], severity: Severity, text: str, *, is_quoted: bool = False) -> Finding:
+def _make_finding(nodes: Sequence[Device], severity: Severity, text: str, *, is_quoted: bool = False) -> Finding:
+    """Return a finding about these nodes. If it `is_quoted`, the text is a node's own words."""
     return Finding(severity, text, subjects=tuple(Name(node.name) for node in nodes), is_quoted=is_quoted)
 
 
@@ -59,7 +60,7 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
 
     findings += _find_stray_guests(mesh)
     for name in sorted(cut_short):
-        findings.append(_about([mesh.nodes[name]], Severity.WARNING, _CUT_SHORT))
+        findings.append(_make_finding([mesh.nodes[name]], Severity.WARNING, _CUT_SHORT))
 
     # Each note goes to the front, so going backwards leaves the notes in the order of the findings.
     for finding in reversed(findings):
@@ -73,7 +74,7 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
 
     applicants = _list_applicants(mesh)
     if applicants:
-        findings.append(_about([], Severity.NOTE, f"waiting for approval: {abbreviate_list(applicants)}"))
+        findings.append(_make_finding([], Severity.NOTE, f"waiting for approval: {abbreviate_list(applicants)}"))
 
     # Findings that only differ in their nodes become one.
     subjects: dict[Finding, list[Name]] = {}
@@ -84,7 +85,11 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
 
 
 def _list_unexpectedly_down(mesh: Mesh) -> set[str]:
-    """Return the names of the nodes that are down, apart from members that have departed and serve no guests."""
+    """Return the names of the nodes that are down, and whose absence is a problem.
+
+    A member without a login that has left the mesh, or that no node knows, is no problem, unless it is a hub whose
+    guests depend on it.
+    """
     departed_names = set()
     for check in mesh.fleet.members:
         name = check.member.name.raw
@@ -103,35 +108,38 @@ def _list_applicants(mesh: Mesh) -> list[str]:
 
 
 def _report_down(mesh: Mesh, node: Device, text: str) -> Finding:
+    """Return the finding for a node that is down. If it is a hub, add to the `text` which guests that cuts off."""
     if node.name in mesh.fleet.endpoints:
         text += f", which cuts off {name_guests(mesh.inventory, node.name)}"
-    return _about([node], Severity.PROBLEM, text)
+    return _make_finding([node], Severity.PROBLEM, text)
 
 
-def _report_silent(mesh: Mesh, node: Device) -> Finding:
+def _report_no_answer(mesh: Mesh, node: Device) -> Finding:
+    """Return the finding for a node that we couldn't ask over ssh, but that isn't known to be down."""
     text = "no answer over ssh, so its health is unknown"
     if node.name in mesh.fleet.endpoints:
         text += f"; if it is down, that cuts off {name_guests(mesh.inventory, node.name)}"
-    return _about([node], Severity.WARNING, text)
+    return _make_finding([node], Severity.WARNING, text)
 
 
 def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
-    """Yield a finding for each guest-endpoint that hasn't answered a test handshake, and note the test's remarks.
+    """Yield a finding for each guest-endpoint that hasn't answered a test handshake, and add the test's remarks to its
+    hub's notes.
 
-    A node that is down, or silent over ssh, is skipped, because it has another finding that covers its guests.
+    A hub that is down or hasn't answered over ssh is skipped, because it has another finding that covers its guests.
     """
-    silent_names = set(mesh.fleet.chosen) - mesh.fleet.health.keys()  # they have not reported their health
+    names_without_health = set(mesh.fleet.chosen) - mesh.fleet.health.keys()
     for name, check in mesh.fleet.endpoints.items():
         node = mesh.nodes.get(name)
         if node is None:  # the file still has its guests, but the node is gone, as after a revocation
-            yield _about([], Severity.PROBLEM, check.text)
+            yield _make_finding([], Severity.PROBLEM, check.text)
             continue
-        if node.is_down or name in silent_names or check.result is Result.ANSWERS:
+        if node.is_down or name in names_without_health or check.result is Result.ANSWERS:
             continue
 
         node.notes += [f"The test said: {_clean(text)}" for text in check.remarks[: terminal.MAX_REMARKS]]
         severity = Severity.NOTE if check.result is Result.UNCHECKED else Severity.WARNING
-        yield _about([node], severity, check.text)
+        yield _make_finding([node], severity, check.text)
 
 
 def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
@@ -143,7 +151,7 @@ def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
             continue
         names = abbreviate_list([shorten(report.name, MAX_NAME_CHARS) for report in reports])
         noun = "guests" if len(reports) > 1 else "guest"
-        yield _about([mesh.nodes[via]], Severity.NOTE, f"its {noun} {names}: {verdict}")
+        yield _make_finding([mesh.nodes[via]], Severity.NOTE, f"its {noun} {names}: {verdict}")
 
 
 def _list_broken(node: Device) -> list[Device]:
@@ -170,9 +178,11 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
         # A broken tunnel to an earlier node is in that node's finding already.
         peers = [peer for peer in _list_broken(node) if peer not in earlier_nodes]
         if len(peers) == 1:
-            yield _about([node, peers[0]], Severity.WARNING, f"the tunnel between {node} and {peers[0]} is broken")
+            yield _make_finding(
+                [node, peers[0]], Severity.WARNING, f"the tunnel between {node} and {peers[0]} is broken"
+            )
         elif peers:
-            yield _about([node], Severity.WARNING, f"broken tunnels to {abbreviate_list(peers)}")
+            yield _make_finding([node], Severity.WARNING, f"broken tunnels to {abbreviate_list(peers)}")
         earlier_nodes.add(node)
 
 
@@ -183,11 +193,11 @@ def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
         if node.name in down_names:
             yield _report_down(mesh, node, _LOST)
         elif check.silence is Silence.NO_ANSWER:
-            yield _about([node], Severity.WARNING, "online, but does not say which rules it has")
+            yield _make_finding([node], Severity.WARNING, "online, but does not say which rules it has")
 
         if not node.is_down:
             for text in report.problems:
-                yield _about([node], Severity.WARNING, text)
+                yield _make_finding([node], Severity.WARNING, text)
         yield from _judge_settings(node, report)
 
 
@@ -202,14 +212,16 @@ def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterat
     running = mesh.running[node.name]
     deviations = find_deviations(mesh.inventory, node.name, running)
     for text in deviations.values():
-        yield _about([node], Severity.WARNING, text)
+        yield _make_finding([node], Severity.WARNING, text)
     yield from _judge_settings(node, report, deviations)
 
     # `unsigned` lists the peers that need no certificate. Its special value "all" was reported above, as a deviation.
     has_named_exemptions = running.unsigned not in ("", "all")
     if has_named_exemptions:
         names = [show_name(name) for name in running.unsigned.split(",")]
-        yield _about([node], Severity.NOTE, f"anyone with the cluster key can connect as {abbreviate_list(names)}")
+        yield _make_finding(
+            [node], Severity.NOTE, f"anyone with the cluster key can connect as {abbreviate_list(names)}"
+        )
 
 
 def _explain_missing_health(mesh: Mesh, node: Device, report: NodeReport) -> Finding:
@@ -220,7 +232,7 @@ def _explain_missing_health(mesh: Mesh, node: Device, report: NodeReport) -> Fin
     node.notes += [f"The login said: {_clean(text)}" for text in report.problems[: terminal.MAX_REMARKS]]
     if node.is_down:
         return _report_down(mesh, node, _LOST)
-    return _report_silent(mesh, node)
+    return _report_no_answer(mesh, node)
 
 
 def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: set[str]) -> list[Finding]:
@@ -236,19 +248,22 @@ def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: 
         node.notes.append(f"It reports: {_clean(text)}")
         is_covered = text in subjects and subjects[text] <= covered_names
         if not is_covered:
-            quotes.append(_about([node], Severity.WARNING, _clean(text), is_quoted=True))
+            quotes.append(_make_finding([node], Severity.WARNING, _clean(text), is_quoted=True))
     return quotes[:_MAX_QUOTES]
 
 
 def _judge_settings(node: Device, report: NodeReport, explained: Collection[str] = ()) -> Iterator[Finding]:
-    """Yield whether a node differs from the file, apart from the settings that are `explained`, and is wide open."""
+    """Yield a finding if the node's settings differ from the file, and another if it leaves every port open.
+
+    The `explained` settings already have findings of their own. Being wide open is only a note if the file wants that.
+    """
     drift = [setting for setting in report.drift or () if setting not in explained]
     if drift:
         text = f"differs from the mesh file in {abbreviate_list(drift)}; see: wesher-owner plan"
-        yield _about([node], Severity.WARNING, text)
+        yield _make_finding([node], Severity.WARNING, text)
     if report.wide_open:
         severity = Severity.WARNING if "allow" in drift else Severity.NOTE
-        yield _about([node], severity, f"wide open: {WIDE_OPEN}")
+        yield _make_finding([node], severity, f"wide open: {WIDE_OPEN}")
 
 
 def _clean(text: str) -> str:

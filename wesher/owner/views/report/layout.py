@@ -197,7 +197,8 @@ def _group_into_cards(nodes: Sequence[Device]) -> list[list[Device]]:
 
 
 def _single_out(nodes: Sequence[Device]) -> set[Device]:
-    """Return the nodes that deserve their own cards: those with the most broken paths, and the first with a role."""
+    """Return the nodes that deserve their own cards: those with the most broken paths, and the first few hubs, gateways
+    and relays."""
     broken_counts: Counter[Device] = Counter()
     for node in nodes:
         for path in node.paths.values():

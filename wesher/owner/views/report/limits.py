@@ -1,4 +1,7 @@
-"""Bound what one node can add to the page. Its answer has room for 200,000 invented members."""
+"""Limit what one node can add to the report, since a hostile node's answer has room for 200,000 invented members.
+
+A *stranger* is a member that only one node knows of, or a guest that the mesh file lacks.
+"""
 
 from __future__ import annotations
 
@@ -36,21 +39,24 @@ class Limits:
 
 
 def _list_known_nodes(inventory: Inventory, facts: Iterable[Facts]) -> set[str]:
-    """Return the names of the nodes that are in the file, or that more than one node knows of."""
-    witness_counts: Counter[str] = Counter()
+    """Return the names of the nodes that no single node can have invented: those in the file, and those that several
+    nodes list."""
+    listing_counts: Counter[str] = Counter()
     for node in facts:
         if node.running:
-            witness_counts.update({member.name.raw for member in node.running.members})
+            listing_counts.update({member.name.raw for member in node.running.members})
 
     names = set(inventory.nodes)
-    for name, witness_count in witness_counts.most_common(MAX_PEERS_LIMIT):
-        if witness_count > 1:
+    for name, listing_count in listing_counts.most_common(MAX_PEERS_LIMIT):
+        if listing_count > 1:
             names.add(name)
     return names
 
 
 def _restrict(facts: Facts, known_names: set[str], inventory: Inventory) -> Facts:
     """Return one node's facts without the guests, members and routes that exceed the limits."""
+    # A guest's `reach` is the list of networks to which the node forwards its packets. Each distinct list can add
+    # columns to the matrix, so only the guests with one of the most common lists are kept.
     reach_counts = Counter(guest.reach for guest in facts.guests if len(guest.reach) <= _MAX_REACHED_NETS)
     usual_reaches = dict(reach_counts.most_common(_MAX_REACHES))
     guests = [guest for guest in facts.guests if guest.reach in usual_reaches]

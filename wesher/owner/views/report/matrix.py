@@ -107,15 +107,23 @@ class Matrix:
         self.column_of = _index_by_device(self.columns)
 
     def get_ports(self, row: Group, column: Group) -> Ports | None:
+        """Return the ports in one cell, or None if they are unknown. All devices of a column have the same rights, so
+        the first stands for all."""
         return row.cells[column.devices[0].number]
 
     def list_sources(self, row: Group, without: Device | None = None) -> list[tuple[Ports | None, list[Group]]]:
-        """Return the columns that may reach this row, grouped by their open ports, and `without` one device."""
+        """Return who can reach this row: each set of open ports, with the columns that have it.
+
+        The page uses this for a device's details, and passes that device as `without` so that it isn't its own source.
+        """
         cells = [(self.get_ports(row, column), column) for column in self.columns]
         return _group_by_ports(cells, without)
 
     def list_targets(self, column: Group, without: Device | None = None) -> list[tuple[Ports | None, list[Group]]]:
-        """Like `list_sources`, for the rows that this column may reach. Nodes that have no row count as unknown."""
+        """Return what this column can reach: each set of open ports, with the rows that have it.
+
+        Nodes that have no row are listed under None, for unknown ports. The device `without` is left out.
+        """
         cells = [(self.get_ports(row, column), row) for row in self.rows]
         cells.append((None, Group("unread", self.nodes_with_unknown_rules)))
         cells.append((None, Group("omitted", self.nodes_over_limit)))
@@ -156,10 +164,10 @@ class Matrix:
         return _Merged(nodes_by_row, columns, nodes_over_limit)
 
     def _rank(self, entry: tuple[_NodeRows, list[Device]]) -> tuple[bool, int, int]:
-        """Return the sort key for some rows and the nodes that have them.
+        """Return the key that decides which rows get into the matrix first, for some rows and the nodes that have them.
 
-        The simplest go first, so that neither one node's elaborate rules nor the gateways that it has invented can
-        crowd out the others.
+        The simplest go first, and gateways that the file doesn't list go last. That way, a hostile node can't crowd out
+        the others with elaborate rules, or with gateways that it has invented.
         """
         rows, nodes = entry
         has_subnets = len(rows) > 1
@@ -173,28 +181,31 @@ class Matrix:
         Rights may differ within a subnet, so each part of it that has its own rights gets a further row.
         """
         own_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
-        yield _Row(subnet=None, cells=self._judge(node.name, policy, locate(node, policy), own_network))
+        yield _Row(subnet=None, cells=self._compute_cells(node.name, policy, locate(node, policy), own_network))
 
+        # A part has its own rights if a rule names it, or if a hub forwards some guests' packets to just that part.
         networks = [grant.target.destination for grant in policy.grants if grant.target.destination]
         for reach in self._guests_by_reach:
             networks += reach
         for subnet in device.subnets:
             parts = [network for network in networks if contains(subnet, network)]
             for part in dict.fromkeys((subnet, *parts)):
-                cells = list(self._judge(node.name, policy, part, part))
+                cells = list(self._compute_cells(node.name, policy, part, part))
+                # Whatever the rules open, a node can't use it without a route through this gateway.
                 for name, source in self._mesh.nodes.items():
                     if cells[source.number] and self._access.lacks_route(name, node.name, part):
                         cells[source.number] = ()
                 yield _Row(subnet=part, cells=tuple(cells))
 
-    def _judge(self, node: str, policy: Policy, destination: Network | None, network: Network) -> _Cells:
-        """Return the ports that a node's policy opens to each device at the `destination`, which is in `network`.
+    def _compute_cells(self, node: str, policy: Policy, destination: Network | None, network: Network) -> _Cells:
+        """Return the cells of one row: the ports that the `node`'s policy opens to each device at the `destination`.
 
-        A guest only gets there if its hub forwards its packets to that network.
+        `destination` is a subnet, or None for the node itself. `network` has the addresses that packets are sent to in
+        either case, because a guest only gets there if its hub forwards to that network.
         """
         admissions = self._access.list_admissions(node, policy)
         routed_reaches = [reach for reach in self._guests_by_reach if any(contains(net, network) for net in reach)]
-        key = id(admissions), destination, *routed_reaches
+        key = id(admissions), destination, *routed_reaches  # nodes with the same policy share one list of admissions
         if key in self._cells:
             return self._cells[key]
 
@@ -221,12 +232,12 @@ def _is_node(device: Device) -> bool:
 
 
 def _get_reach(guest: Device) -> tuple[Network, ...]:
-    """Return the networks to which a guest's serving node forwards its packets."""
+    """Return the networks to which a guest's hub forwards its packets."""
     return guest.served.reach if guest.served else ()
 
 
 def _split(columns: Iterable[list[Device]], rows: Sequence[_Row]) -> list[list[Device]]:
-    """Divide the columns wherever these rows tell their devices apart."""
+    """Return the columns, split so that all devices in each have the same open ports in every one of these `rows`."""
 
     def list_rights(device: Device) -> tuple[Ports | None, ...]:
         return tuple(row.cells[device.number] for row in rows)
@@ -257,6 +268,7 @@ def _number_columns(columns: Collection[list[Device]]) -> list[Group]:
 
 
 def _index_by_device(groups: Iterable[Group]) -> dict[Device, Group]:
+    """Return the row or column to which each device belongs."""
     index = {}
     for group in groups:
         for device in group.devices:
