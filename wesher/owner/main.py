@@ -69,6 +69,7 @@ class _Group(click.Group):
         return super().resolve_command(ctx, args)
 
     def _suggest_fix(self, ctx: click.Context, name: str) -> str:
+        """Return what to try instead of the unknown command `name`."""
         if ctx.command is guest and name in _FOR_GUESTS_TOO:
             return f"use: wesher-owner {_FOR_GUESTS_TOO[name]}"
         similar = get_close_matches(name, self.commands, 1)
@@ -77,6 +78,7 @@ class _Group(click.Group):
         return f"see {ctx.command_path} --help"
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands in --help: the main ones under _HEADINGS, and those of a subgroup under one heading."""
         headings = _HEADINGS if ctx.parent is None else {"Commands": tuple(self.commands)}
         for heading, names in headings.items():
             with formatter.section(heading):
@@ -208,7 +210,7 @@ def _separate_releases(words: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def _find_key_path(key_option: str | None) -> str:
-    """Return the path of the owner's private key. --key may name either half."""
+    """Return the path of the owner's private key. --key may name that, or the .pub file next to it."""
     if key_option:
         return os.path.abspath(key_option.removesuffix(".pub"))
     return os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
@@ -772,6 +774,10 @@ def run_command(arguments: Sequence[str]) -> int:
 
 
 def main() -> NoReturn:
+    """Run wesher-owner, and exit with the command's status.
+
+    SIGTERM and SIGHUP are treated like Ctrl-C, so that the command can close its connections and say what it has done.
+    """
     for number in STOP_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _interrupt)

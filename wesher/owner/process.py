@@ -1,4 +1,4 @@
-"""Run a program whose output a hostile host may control."""
+"""Run a program, such as ssh, with limits on its time and output, because a hostile host may control both."""
 
 from __future__ import annotations
 
@@ -110,7 +110,10 @@ class _Pipes:
             self._selector.register(pipe, event, buffer)
 
     def transfer(self, *, may_wait: bool) -> bool:
-        """Move one chunk through each pipe that is ready, and return whether any was. Close those that are done."""
+        """Move one chunk through each pipe that is ready, close those that are done, and return whether any was ready.
+
+        If this `may_wait`, it blocks briefly until one is, so that the caller's loop doesn't spin.
+        """
         if not may_wait:
             timeout_s = 0.0
         elif self._selector.get_map():  # some pipe is still open

@@ -35,7 +35,7 @@ def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
         findings = Walk(witnesses, question).run()
 
     culprit = find_culprit(findings)
-    is_open = culprit is None and _is_complete(question, findings)
+    is_open = culprit is None and _is_proven_open(question, findings)
     if as_json:
         steps = [_to_json(finding) for finding in findings]
         fix = culprit.fix if culprit else None
@@ -49,14 +49,18 @@ def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
     return 0 if is_open else _UNTESTED_STATUS
 
 
-def _is_complete(question: Question, findings: Sequence[Finding]) -> bool:
-    """Return whether the source has made the connection, or else every step up to the service is good."""
+def _is_proven_open(question: Question, findings: Sequence[Finding]) -> bool:
+    """Return whether the findings prove that the path is open, and don't merely lack a broken step.
+
+    A node must have made the connection. Nobody can do that for a guest, so every step up to the service must be good.
+    """
     if question.guest is None:
         return is_connected(findings)
     return findings[-1].check == "service" and all(finding.severity is Severity.OK for finding in findings)
 
 
 def _to_json(finding: Finding) -> dict[str, str]:
+    """Return one step for --json. `node` is the node that it is about, and `step` is its name, such as "rules"."""
     return {
         "node": finding.subjects[0].raw,
         "step": finding.check,

@@ -27,7 +27,8 @@ from wesher.owner.fleet.guests import ServedGuest, to_guest
 
 
 def find_served(entry: GuestEntry, hub: Facts) -> Guest | None:
-    """Return the guest as its node serves it, if that has the file's key and address."""
+    """Return the hub's own record of the guest with this `entry` in the file, or None if the hub doesn't serve it for
+    the file, with that key and address."""
     for guest in hub.guests:
         if guest.is_from_file and guest.public_key == entry.public_key and guest.address == entry.address:
             return guest
@@ -63,7 +64,11 @@ def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts])
 
 
 def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Finding | None:
-    """Return a broken step if the guest has expired, according to its node or, if that doesn't serve it, the file."""
+    """Return a broken step if the guest's access has expired, or else None.
+
+    We go by its hub's record (`served`), or by the file if there is none. If the file has extended the access since,
+    the fix is to apply it.
+    """
     if served is None:
         if entry.expires_at is not None and has_expired(entry.expires_at, time.time()):
             return broken(Fault.GUEST_EXPIRED(name=name, date=format_expiry(entry.expires_at)))
@@ -81,7 +86,11 @@ def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Find
 def explain_missing_route(
     file: MeshFile, name: Name, address: Address, nodes: Collection[Member], *, has_login: bool
 ) -> Finding:
-    """Return the step for the node `name`, which has no route to `address`. `nodes` are all that are known."""
+    """Return the broken step for the node `name`, which has no route to `address`, with the fix that fits the cause.
+
+    The file may have the route without having been applied, no node may advertise such a subnet, or this node may not
+    accept it. Unless it `has_login`, the user has to fix that on the node itself. `nodes` are all known nodes.
+    """
     routes_in_file = [route for route in file.select_written(name.raw).accept_routes if address in route.network]
     is_in_file = any(address in subnet for subnet in file.select_subnets(name.raw))
     if is_in_file and has_login:
@@ -99,10 +108,11 @@ def explain_missing_route(
 
 
 def _suggest_route(file: MeshFile, subnet: Network, advertisers: Sequence[str] = ()) -> str:
-    """Return the item of `accept-routes` for a subnet, which only trusts the gateways that the user knows.
+    """Return the item of `accept-routes` to suggest for a subnet, such as `10.0.0.0/24=gw1`.
 
-    Those are the ones in the file or, failing that, the file's nodes among the `advertisers`. Any member can claim to
-    be a gateway, so if neither is known, the user has to fill in the name. Only a mesh with an owner can name gateways.
+    Any member can claim to be a gateway, so we only name the subnet's gateways in the file or, failing that, those of
+    the `advertisers` that the file lists. Otherwise the user has to fill in the name. A mesh without an owner can't
+    name gateways, and gets the bare subnet.
     """
     if not file.inventory.owners:
         return str(subnet)
@@ -111,7 +121,7 @@ def _suggest_route(file: MeshFile, subnet: Network, advertisers: Sequence[str] =
 
 
 def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts | None) -> Finding:
-    """Return whether the access rules of the node `name` allow the connection.
+    """Return the step that says whether the access rules of the node `name` allow the connection.
 
     The rules in force decide. If the node hasn't reported them in its `facts`, we can only check the file's rules.
     """
@@ -125,6 +135,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
         rule = Grant((source_name,), target)
         values = {"name": name, "other_name": question.source, "target": question.target, "rule": str(rule)}
         fault_in_file = Fault.FILE_LACKS_RULE(**values)
+        # If a must-deny assertion forbids the connection, it is closed on purpose, so don't suggest adding a rule.
         for section in reversed(file.select_sections(name.raw)):
             denied = Policy.granting(assertion for kind, assertion in section.assertions if kind == "must-deny")
             if denied.allows_any(source, target):
@@ -135,6 +146,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
             return broken(fault_in_file)
         return unknown(f"the mesh file allows it, but only {name} knows which rules are in force")
 
+    # A node recognises another hub's guest by its address. If it lacks that, a rule for the guest's name doesn't help.
     policy = Policy.of(facts.settings_in_force)
     seen_as: Source | None = source
     if question.guest is not None:
@@ -153,7 +165,10 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
 
 
 def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Network, address: Address) -> Finding:
-    """Return whether the guest's node forwards its packets to an `address` in `subnet`."""
+    """Return the step that says whether the hub forwards the guest's packets to `address`, which is in `subnet`.
+
+    `served` is the hub's record of the guest, whose `reach` lists the networks to which it forwards them.
+    """
     hub = question.entrance.name
     if any(address in network for network in served.reach):
         return ok(f"{hub} forwards the packets of {question.source} to {address}")
@@ -163,4 +178,5 @@ def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Net
 
 
 def _not_applied(difference: str) -> Finding:
+    """Return a broken step for a `difference` between a node and the file, for which the fix is to apply the file."""
     return broken(Fault.NOT_APPLIED(difference=difference))

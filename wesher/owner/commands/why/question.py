@@ -40,7 +40,10 @@ class Arguments(NamedTuple):
         return cls(source.lower(), destination, port)
 
     def list_ends(self, inventory: Inventory) -> list[str]:
-        """Return the file's nodes at which the connection enters and leaves the mesh, as far as the names tell."""
+        """Return the nodes to ask first: the source or its hub, and the destination.
+
+        Only nodes in the file are included, so a destination that was typed as an address is left out.
+        """
         guest = inventory.guests.get(self.source)
         entrance = guest.via if guest else self.source
         nodes = [inventory.find_node(entrance), inventory.find_node(str(self.destination))]
@@ -194,4 +197,6 @@ def _find_destination(
 
 
 def _suggest(word: str, names: Iterable[str]) -> str:
+    """Return a hint at the name that may have been meant, or "". The names are escaped, since nodes may have chosen
+    them."""
     return suggest(word, (str(Name(name)) for name in names))

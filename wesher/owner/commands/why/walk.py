@@ -1,7 +1,10 @@
 """Follow a connection from node to node, and collect the steps in the order in which to fix them.
 
+The *entrance* is the first node on the path: the source itself or, for a guest, the hub that serves it. The *far end*
+is the last: the destination, or the gateway of its subnet.
+
 A node that we can log in to simply tries the connection, and if that fails, the far end is asked why. Nobody can try it
-in a guest's name, so each node vouches for its own part. The hub is the node that serves the guest:
+in a guest's name, so each node then tests its own part:
 
     guest        the hub serves it, and its access has not expired
     device       its packets reach the hub
@@ -72,20 +75,26 @@ def is_connected(findings: Sequence[Finding]) -> bool:
 
 @dataclass(eq=False)
 class Witnesses:
-    """The nodes that have been asked so far. One that fails is set aside by the session, and its steps are unknown."""
+    """The nodes that `why` has logged in to so far, with their `facts`, and the means to ask them more.
+
+    If one fails, the session sets it aside, and its steps count as unknown.
+    """
 
     session: Session
     file: MeshFile
     facts: dict[str, Facts] = field(default_factory=dict)
 
     def meet(self, names: Sequence[str]) -> None:
-        """Log in to those of the nodes that are new and have a login, and read their facts."""
+        """Log in to these nodes, and add their facts to `facts`. Skip any that has no login, or that we have tried
+        already."""
         logins = list_logins(self.file.inventory)
         new = {name: logins[name] for name in names if name in logins and name not in self.session.hosts}
         self.session.log_in(new)
         self.facts |= self.session.survey(new)
 
     def get_running(self, name: Name) -> Running | None:
+        """Return the state of a node's running wesher, or None if it is stopped, or the node hasn't answered or been
+        asked."""
         facts = self.facts.get(name.raw)
         return None if facts is None else facts.running
 
@@ -98,8 +107,12 @@ class Witnesses:
         return replace(policy, subnets=tuple(route.subnet for route in facts.running.routes))
 
     def ask_for_routes(self, member: Member) -> Policy | None:
-        """Have a running node ask a member for its routes, and return None if it doesn't answer at once."""
+        """Return the subnets and accepted routes of a member that we can't log in to, by having a running node ask it.
+
+        Return None if it doesn't answer the first time.
+        """
         nodes = census.list_running(self.facts)
+        # `check_members` asks a waived member only once, instead of waiting for it to answer.
         [state] = check_members(self.session, self.file, nodes, [member], waived=["*"])
         return state.routes
 
@@ -107,9 +120,10 @@ class Witnesses:
         return list_nodes(self.file.inventory, self.facts)
 
     def ask(self, name: Name, step: str, request: object) -> Leg:
-        """Send a running node the `request` for some steps, and return them, cut to a bounded size.
+        """Have the running node `name` carry out the tests in a `request`, and return the steps that it reports.
 
-        If it doesn't answer, return only `step`, as unknown.
+        Their number and length are limited, since the node may be hostile. If it doesn't answer, the result is one
+        unknown step with the name `step`.
         """
 
         def take_steps(host: Host) -> Steps:
@@ -130,9 +144,12 @@ class Witnesses:
         return Leg(findings, answer.gateway)
 
     def explain_silence(self, name: Name) -> Finding:
-        """Return the step for a node that isn't known to be running."""
+        """Return the step that says why a node can't run any tests: it is down, it hasn't answered, or we have no
+        login."""
         member = self.list_nodes().get(name.raw.lower())
-        if name.raw in self.facts or (member is not None and member.state in ("failed", "left")):
+        is_stopped = name.raw in self.facts  # it has answered, so the reason is that wesher isn't running
+        is_lost = member is not None and member.state in ("failed", "left")
+        if is_stopped or is_lost:
             step = broken(Fault.NODE_DOWN(name=name))
         elif name.raw in self.session.hosts:
             step = unknown(f"{name} could not be asked")
@@ -143,7 +160,7 @@ class Witnesses:
 
 @dataclass(frozen=True, slots=True)
 class Walk:
-    """Takes the steps of one connection, by asking the `witnesses`."""
+    """Tests each step of the connection in the `question`, by asking the nodes on its path (the `witnesses`)."""
 
     witnesses: Witnesses
     question: Question
@@ -155,7 +172,10 @@ class Walk:
         return list(self._walk_from_guest(self.question.guest))
 
     def _walk_from_node(self) -> Iterator[Finding]:
-        """Have the source try the connection, and if that fails or it can't be asked, examine the far end."""
+        """Yield the steps of a connection from a node.
+
+        The source tries to connect. If that fails, or we can't ask the source, the far end is examined too.
+        """
         source = self.question.entrance.name
         if self.witnesses.get_running(source) is None:
             yield self.witnesses.explain_silence(source)
@@ -244,14 +264,15 @@ class Walk:
         return self.witnesses.ask(near, "subnet", ExamineRoute(address=address, port=port))
 
     def _examine_route_of_member(self, address: Address) -> Finding:
-        """Return whether the source, which we can't log in to, has a route to `address` through any of its gateways."""
+        """Return the step that says whether the source, which we can't log in to, has a route to `address` through a
+        gateway that advertises it."""
         source = self.question.entrance
         routes = self.witnesses.ask_for_routes(source)
         if routes is None:
             return unknown(f"only {source.name} knows whether it has a route to {address}")
-        gateways = [
-            node.name for node in self.witnesses.list_nodes().values() if find_advertised_subnet([node], address)
-        ]
+
+        nodes = self.witnesses.list_nodes().values()
+        gateways = [node.name for node in nodes if find_advertised_subnet([node], address)]
         for gateway in gateways:
             if routes.may_route(ip_network(address), gateway.raw):
                 return ok(f"{source.name} accepts a route to {address} through {gateway}")
@@ -263,7 +284,10 @@ class Walk:
         return file_steps.explain_missing_route(self.witnesses.file, name, address, nodes, has_login=has_login)
 
     def _guess_far_end(self) -> Name | None:
-        """Return the last node on the path without asking the first. Of several gateways, prefer a live one."""
+        """Return the last node on the path, for when the first can't tell us which gateway it uses.
+
+        Of several gateways, prefer a live one. Return None if no node advertises the destination's subnet.
+        """
         destination = self.question.destination
         if isinstance(destination, Member):
             return destination.name
@@ -335,7 +359,7 @@ class Walk:
             yield from self._examine_firewall(hub)
 
     def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
-        """Return whether the node `far` routes its replies to the guest through the hub."""
+        """Return the step that says whether the node `far` routes its replies to the guest through the hub."""
         hub = self.question.entrance.name
         leg = self.witnesses.ask(far, "return path", ExamineRoute(address=guest.address))
         if leg.end not in (None, hub):
@@ -365,7 +389,10 @@ class Walk:
 
 
 def find_culprit(findings: Sequence[Finding]) -> Finding | None:
-    """Return the broken step to fix first, if any. A node gives no fix for one that doesn't affect the connection."""
+    """Return the broken step to fix first, or None if none is broken.
+
+    A step with a fix is preferred, because a node gives no fix for one that doesn't affect the connection.
+    """
     broken_steps = [finding for finding in findings if finding.severity is Severity.PROBLEM]
     for finding in broken_steps:
         if finding.fix:
@@ -374,7 +401,11 @@ def find_culprit(findings: Sequence[Finding]) -> Finding | None:
 
 
 def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
-    """Return one step in place of a leg's: its culprit, or else the first that is unknown, or else a good one."""
+    """Condense the findings of a leg into one, with the name `step`.
+
+    That is the broken one to fix first, or else the first that is unknown. If all are good, it has the text
+    `good_text`.
+    """
     culprit = find_culprit(leg.findings)
     if culprit is not None:
         return replace(culprit, check=step)
