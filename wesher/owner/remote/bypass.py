@@ -12,9 +12,10 @@ from wesher.owner.remote.connection import Connection, Target
 
 
 def redirect_to(address: Address, configuration: Mapping[str, str]) -> list[str]:
-    """Return the options that make ssh connect to `address`, and still insist on the host key that it knows.
+    """Return the options that make ssh connect to `address`, but still check the host key of the usual login.
 
-    `configuration` is what `ssh -G` says about the usual login.
+    ssh would otherwise look that key up under the new address. `configuration` is what `ssh -G` says about the usual
+    login.
     """
     hostname = configuration.get("hostname", "")
     port = configuration.get("port", "22")

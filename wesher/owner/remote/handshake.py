@@ -1,7 +1,7 @@
-"""Start a WireGuard handshake from this computer, which takes neither root nor WireGuard itself.
+"""Start a WireGuard handshake from this computer, to test whether a hub can be reached at its endpoint for guests.
 
-The steps are those of sections 5.4.2 to 5.4.4 of https://www.wireguard.com/papers/wireguard.pdf. No data follows, so
-the other end never starts to use the session.
+That takes neither root nor WireGuard itself. The steps are those of sections 5.4.2 to 5.4.4 of
+https://www.wireguard.com/papers/wireguard.pdf. No data follows, so the other end never starts to use the session.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ def _make_secret() -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A throwaway peer.
+    """The keys of a throwaway WireGuard peer, which a hub admits just for one test.
 
-    Whoever has a stolen copy of the responder's key could answer any peer. So this one also has a preshared key, which
-    only the host that has admitted it knows.
+    Whoever has a stolen copy of the hub's key could answer any peer. So this one also has a preshared key, which only
+    the host that has admitted it knows.
     """
 
     private_key: bytes = field(default_factory=_make_secret, repr=False)
@@ -62,9 +62,10 @@ class Probe:
 
 
 def shake_hands(probe: Probe, responder_key: bytes, address: Address, port: int) -> bool:
-    """Return whether the interface that has this public key, and has admitted the probe, answers there.
+    """Return whether a WireGuard interface with the public key `responder_key` answers a handshake at this address and
+    port. It must have the `probe` as a peer already.
 
-    Silence takes a few seconds. Raises OSError if this computer has no route to the address.
+    If there is no answer, this takes a few seconds. Raises OSError if this computer has no route to the address.
     """
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as channel:
@@ -84,7 +85,10 @@ def shake_hands(probe: Probe, responder_key: bytes, address: Address, port: int)
 
 
 def _await_response(channel: socket.socket, initiations: Sequence[_Initiation]) -> bool:
-    """Return whether any initiation is answered before the next is due. On a slow link, that is an earlier one."""
+    """Wait until the next attempt is due, and return whether a response to any of the `initiations` arrives.
+
+    On a slow link, the response may be to an earlier one than the last.
+    """
     deadline = time.monotonic() + _ATTEMPT_INTERVAL_S
     while (remaining_s := deadline - time.monotonic()) > 0:
         channel.settimeout(remaining_s)

@@ -1,6 +1,6 @@
-"""Tell whether a login has failed because this computer is a guest whose exit is switched on.
+"""Tell whether a login has failed because this computer is a guest, and sends its traffic through an exit node.
 
-The app knows nothing of wesher, but while its tunnel carries a connection, the source address is the guest's.
+We can't ask the WireGuard app, but while its tunnel carries a connection, the source address is the guest's.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
 
 
 def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
-    """Return the guest whose address this computer uses towards `target`."""
+    """Return the name of the guest as which this computer would send packets to `target`, or None if they wouldn't go
+    through a guest's tunnel."""
     if not inventory.guests:
         return None
     source = paths.find_source_address(target)

@@ -1,5 +1,9 @@
-"""sudo passwords. One goes only to the host that the user has typed it for, and to those that they have confirmed as
-sharing it, since any other could be asking just to collect it. It is never stored."""
+"""Get the hosts' sudo passwords from the user.
+
+A password goes only to the host that the user has typed it for, and to those that they have confirmed as sharing it,
+since any other could be asking just to collect it. The ssh destinations that share one form a *group*. The groups are
+stored, but the passwords never are.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ _WRONG_PASSWORD: Final = re.compile("(?i)incorrect (password|authentication)|(so
 
 
 class WrongPassword(HostError):
-    pass
+    """sudo has rejected the password that the user has typed."""
 
 
 @dataclass(eq=False)
@@ -88,7 +92,7 @@ class Passwords:
             self._leave_group(destination)
 
     def follow(self, old: str, new: str) -> None:
-        """Give a host's `new` destination the place that its `old` one has in a group, if any."""
+        """Record that a host's ssh destination has changed from `old` to `new`, so that it stays in its group."""
         if self._find_sharers(old):
             self._join_group(new, old)
             self._leave_group(old)

@@ -30,7 +30,8 @@ def is_in_mesh(address: Address, inventory: Inventory) -> bool:
 
 
 def observe_path(hostname: str, port: int) -> LoginPath | None:
-    """Return the path that ssh takes from this computer, or None if the name doesn't resolve or has no route."""
+    """Return the source and target addresses with which ssh would connect from this computer to `hostname`, or None if
+    the name doesn't resolve or has no route."""
     try:
         targets = [ip_address(hostname)]
         needs_dns = False

@@ -1,4 +1,8 @@
-"""Work with many hosts at once. One that fails is set aside with its reason, and doesn't hold up the others."""
+"""Work with many hosts at once.
+
+A host that fails is *set aside*: its error goes into `Session.failures`, later steps skip it, and the error is shown
+when the session ends. That way, it doesn't hold up the others.
+"""
 
 from __future__ import annotations
 
@@ -84,9 +88,10 @@ class Session:
         return [name for name in self.hosts if name not in self.failures]
 
     def avoid(self, suspects: Sequence[Suspect]) -> None:
-        """From now on, open no connection to or through the hosts of these devices, and share no password with them.
+        """From now on, open no connection to or through the hosts of these `suspects`, and share no password with them.
 
-        `log_in` then skips the devices themselves, and sets aside as `LeftOut` any other node whose login is affected.
+        They are the devices that the command is locking out, where a thief may be waiting. `log_in` then skips the
+        devices themselves, and sets aside as `LeftOut` any other node whose login is affected.
         """
         self._watchlist.add(suspects)
         for suspect in suspects:
@@ -94,7 +99,8 @@ class Session:
                 self.passwords.stop_sharing(suspect.login.destination)
 
     def is_avoided(self, host: str) -> bool:
-        """Return whether nothing may be sent to this name or address, because of `avoid`."""
+        """Return whether this name or address may belong to a device that is being locked out, and so must be sent
+        nothing."""
         return self._watchlist.may_be_suspect(host)
 
     def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
@@ -120,7 +126,7 @@ class Session:
         for name, objection in objections.items():
             if objection:
                 self._leave_out(self.hosts[name], objection)
-        self._enter([name for name in names if name not in self.failures], any_will_do=any_will_do)
+        self._log_in_as_root([name for name in names if name not in self.failures], any_will_do=any_will_do)
 
     def ask_for_left_out(self, needed: Collection[str], *, any_will_do: bool = False) -> list[str]:
         """Offer to log in to those of the `needed` nodes that `log_in` has skipped, and return the ones that work now.
@@ -141,11 +147,11 @@ class Session:
             del self.failures[name]
             for hop in self.hosts[name].route:
                 hop.has_consent = True
-        self._enter(list(objections), any_will_do=any_will_do)
+        self._log_in_as_root(list(objections), any_will_do=any_will_do)
         return [name for name in objections if name not in self.failures]
 
     def _ask_to_overrule(self, objections: Mapping[str, Objection]) -> bool:
-        """Show the objections to these logins, and return whether the user wants to connect anyway."""
+        """Show why these logins were left out, and return whether the user wants to connect anyway."""
         if not terminal.has_terminal():
             names = abbreviate_list(list(objections))
             terminal.warn(f"to be asked whether to log in to {names}, run this on a terminal")
@@ -153,13 +159,16 @@ class Session:
 
         rows = [(name, objection.reason) for name, objection in objections.items()]
         warnings = [_PASSING_WARNING]
-        doubtful = [name for name in objections if self._watchlist.may_end_at_suspect(self.hosts[name])]
-        if doubtful:
-            warnings.append(_SUDO_WARNING.format(abbreviate_list(doubtful)))
+        possible_suspects = [name for name in objections if self._watchlist.may_end_at_suspect(self.hosts[name])]
+        if possible_suspects:
+            warnings.append(_SUDO_WARNING.format(abbreviate_list(possible_suspects)))
         return terminal.ask("Connect anyway?", terminal.Table(("NODE", "LEFT OUT BECAUSE"), rows), *warnings)
 
     def _leave_out(self, host: Host, objection: Objection) -> None:
-        """Set a host aside without logging in. If it may be a suspect's own, stop sharing passwords with it."""
+        """Set a host aside without logging in, because its login may touch a device that is being locked out.
+
+        If it may be that device's own host, it also stops sharing a sudo password with any other.
+        """
         self._objections[host.name] = objection
         self.failures[host.name] = LeftOut(
             f"left out, because {objection.reason}",
@@ -168,12 +177,13 @@ class Session:
         if self._watchlist.may_end_at_suspect(host):
             self.passwords.stop_sharing(host.login.destination)
 
-    def _enter(self, names: Sequence[str], *, any_will_do: bool) -> None:
+    def _log_in_as_root(self, names: Sequence[str], *, any_will_do: bool) -> None:
         """Log in to these hosts, and set each up to run commands as root, with a sudo password if necessary."""
         for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
             host = self.hosts[name]
             try:
                 host.root = judge_probe(host, probe, self.trusted)
+                # On this computer, sudo may still remember the user, in which case we need no password.
                 if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
                     self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
                 host.is_logged_in = True
@@ -237,7 +247,11 @@ class Session:
         return {name: probes[name] for name in names}
 
     def _probe_in_parallel(self, names: Sequence[str]) -> dict[str, process.Outcome]:
-        """Try to log in to these hosts without the terminal. Those behind an opaque proxy go last, fewer at a time."""
+        """Try to log in to these hosts without the terminal, and return the outcomes of `Host.probe`.
+
+        Hosts behind a ProxyCommand that we can't see through (an opaque proxy) go last and fewer at a time, because
+        each of those logins may also log in to a jump host.
+        """
         opacity, _ = self.try_each(has_opaque_proxy, names)
         plain_names = []
         opaque_names = []
@@ -252,7 +266,10 @@ class Session:
         return probes
 
     def dismiss(self, names: Iterable[str]) -> None:
-        """Drop these hosts from the session, and close their connections. Any that has failed stays, to be quoted."""
+        """Drop these hosts from the session, and close their connections.
+
+        A host that has failed stays, so that its error is still shown at the end.
+        """
         dismissed = []
         for name in names:
             if name in self.working:
@@ -319,7 +336,10 @@ class Session:
         return results
 
     def one(self, activity: str, work: Callable[[Host], _T], name: str, consequence: str) -> _T:
-        """Call `work` for one host, and return its result. If it fails, raise CommandError with the `consequence`."""
+        """Call `work` for one host, show that as `activity`, and return its result.
+
+        If the host fails, raise CommandError with the `consequence`, such as "nothing was changed".
+        """
         results = self.each(activity, work, [name])
         self.require([name], consequence)
         return results[name]
@@ -355,7 +375,11 @@ class Session:
 
     @contextmanager
     def forgiving(self) -> Iterator[None]:
-        """Only quote the hosts that fail within the block, and keep using them, unless they have become unreachable."""
+        """Forgive the hosts that fail within the block: show their errors, but keep using them afterwards.
+
+        This is for a step whose failure mustn't stop the following ones. A host that has become unreachable stays set
+        aside.
+        """
         earlier = set(self.failures)
         yield
         for name, error in list(self.failures.items()):
@@ -364,7 +388,8 @@ class Session:
                 del self.failures[name]
 
     def require(self, names: Iterable[str], consequence: str) -> None:
-        """Check that none of these hosts has failed. If any has, raise CommandError with the `consequence`."""
+        """Raise CommandError if any of these hosts has failed. The message starts with the `consequence`, such as
+        "nothing was changed"."""
         failed = [name for name in names if name in self.failures]
         if failed:
             raise CommandError(f"{consequence}, because of the error on {abbreviate_list(failed)}")
@@ -374,16 +399,17 @@ class Session:
         return self.each("reading its state", lambda host: read_facts(host, with_statements=with_statements), names)
 
     def survey_failed(self, names: Iterable[str]) -> dict[str, Facts]:
-        """Return the facts that root can read without the agent, on those hosts that have failed since their login.
+        """Return the facts that root can read without the agent, from those of the hosts that we have logged in to, but
+        that have failed since.
 
-        That helps when an agent hangs. The hosts stay set aside, and are only good for taking access away.
+        This lets us take access away on a node whose agent hangs. The hosts stay set aside for everything else.
         """
         failed = [name for name in names if name in self.failures and self.hosts[name].is_logged_in]
         facts, _ = self.try_each(read_roots_facts, failed)
         return facts
 
     def observe_paths(self) -> dict[str, LoginPath]:
-        """Return the paths of the logins, as far as this computer can see them."""
+        """Return the addresses between which each login runs, by the node's name, as far as this computer can tell."""
         logged_in = [name for name, host in self.hosts.items() if host.is_logged_in]
         paths, _ = self.try_each(Host.observe_path, logged_in)
         return {name: path for name, path in paths.items() if path}
@@ -394,7 +420,11 @@ def _has_any_connected(probes: Iterable[process.Outcome]) -> bool:
 
 
 def _probe_quietly(host: Host) -> process.Outcome:
-    """Try to log in without the terminal, again if sshd is slow to greet, and finally through the user's own master."""
+    """Try to log in without the terminal.
+
+    If sshd is slow to greet us, try again with a longer timeout. As a last resort, use a connection that the user's own
+    ssh has open (a ControlMaster).
+    """
     probe = host.probe(may_ask=False)
     if NO_GREETING in probe.errors and not host.proxy:  # behind one, a host that is off looks the same
         host.connection.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
@@ -440,7 +470,9 @@ def check_name(host: Host, facts: Facts) -> Facts:
 def check_mesh(host: Host, facts: Facts, inventory: Inventory) -> None:
     """Raise HostError unless the `facts` are those of a node in the inventory's mesh.
 
-    A host answers for any unit, even one that it doesn't have. What is done to the wrong one leaves the node as it was.
+    A host can run several meshes, each with its own systemd unit, and answers for any unit that we name, even one that
+    it doesn't have. With the wrong `unit` in the file, a change would seem to succeed and leave the real node as it
+    was.
     """
     if not facts.is_member:
         raise HostError(
@@ -480,7 +512,7 @@ def retry(timeout_s: float, attempt: Callable[[], _T], is_good: Callable[[_T], o
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Defer Ctrl-C and its relatives."""
+    """Hold back Ctrl-C, SIGTERM and SIGHUP until the block has ended, so that it can't be left half done."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield

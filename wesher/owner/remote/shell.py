@@ -32,15 +32,15 @@ def frame_command(words: Sequence[str]) -> str:
 
 
 def strip_noise(done: Outcome) -> Outcome:
-    """Return the outcome of a framed command, with only what it has printed itself.
+    """Return the outcome of a command from `frame_command`, without whatever the login shell has printed around it.
 
     If the command has never started, everything is kept, since it may say why.
     """
-    errors = _cut(done.errors.encode()).decode()
-    return Outcome(done.status, _cut(done.output), errors)
+    errors = _cut_between_marks(done.errors.encode()).decode()
+    return Outcome(done.status, _cut_between_marks(done.output), errors)
 
 
-def _cut(stream: bytes) -> bytes:
+def _cut_between_marks(stream: bytes) -> bytes:
     """Return what lies between the first opening mark and the last closing one, either of which may be missing."""
     after_begin = stream.split(f"{_BEGIN}\n".encode(), 1)[-1]
     return after_begin.rsplit(f"{_END}\n".encode(), 1)[0]

@@ -1,6 +1,10 @@
 """Run commands as root on one host, through the user's own OpenSSH client.
 
 A library would understand only part of their configuration: jump hosts, certificates, agents and second factors.
+
+Most hosts have one node. If the node runs in a container, its login has a `wrapper`: the words that run a command in
+there. If it belongs to a second mesh on the host, its login has an `instance`, such as `lab` for the service
+wesher@lab.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ _USAGE_STATUS: Final = 2
 _IN_CONTAINER_STATUS: Final = 5
 _NO_COMMAND_STATUS: Final = 127
 
-_COMMANDS_WITH_UNIT: Final = ("check", "join", "rpc", "set")
+_COMMANDS_WITH_UNIT: Final = ("check", "join", "rpc", "set")  # those that have the option --unit
 
 _T = TypeVar("_T")
 
@@ -66,13 +70,14 @@ class HostError(Exception):
         return " ".join(self.lines)
 
     def adapt_commands(self, login: Login) -> HostError:
-        """Make the commands in the `lines` act on the node's instance, and return the error."""
+        """Rewrite the commands that the error suggests, if the node is in a second mesh on its host, so that they act
+        on that mesh and not on the first. Return the error itself."""
         self.lines = tuple(map(login.adapt_commands, self.lines))
         return self
 
 
 class NotInstalled(HostError):
-    """wesher is certainly absent."""
+    """The host has confirmed that it has no command `wesher`."""
 
 
 class TooOld(HostError):
@@ -136,14 +141,16 @@ class Host:
         return answer
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
-        """Run a command as root, like `run`, and raise HostError if it fails."""
+        """Run a command as root, and return its outcome. Raises HostError unless it exits with status 0."""
         done = self.run(words, data, timeout_s)
         if done.status:
             raise self.explain(done, f"{words[0]} has failed with status {done.status}")
         return done
 
     def explain(self, done: Outcome, fallback: str) -> HostError:
-        """Return the error for a command that has failed. Its text is `fallback` if the command has printed none."""
+        """Return the kind of HostError that fits a failed command's exit status, with the command's error output as its
+        text. If it has printed none, the text is `fallback`."""
+        # A node in a container (`wrapper`) needs no wesher on the host, so its absence there would explain nothing.
         if done.status == _NO_COMMAND_STATUS and not self.login.wrapper and self.lacks_wesher():
             return NotInstalled(f"wesher is not installed; after a rebuild, run: wesher-owner add {self.name}")
 
@@ -155,7 +162,10 @@ class Host:
         return HostError(*lines)
 
     def lacks_wesher(self) -> bool:
-        """Return whether wesher is certainly missing. An error doesn't count, since a yes may install it."""
+        """Return whether the host confirms that it has no wesher.
+
+        Any other failure of the check counts as no, because callers may install wesher if the answer is yes.
+        """
         return self.run(["sh", "-c", f"command -v wesher || exit {_NOT_FOUND}"]).status == _NOT_FOUND
 
     def run(
@@ -165,14 +175,21 @@ class Host:
         timeout_s: float = ANSWER_TIMEOUT_S,
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
-        """Run a command as root, with `data` as its input. A command of wesher goes to the node's container or mesh."""
+        """Run a command as root, with `data` as its input, and return its outcome, whatever the exit status.
+
+        A `wesher` command is directed at this node, which may be in a container or in the host's second mesh.
+        """
         if words[0] == "wesher":
-            words = _select_node(self.login, *words[1:])
+            words = _make_wesher_command(self.login, *words[1:])
         words, data = self._elevate(words, data)
         return self.run_as_user(words, data, timeout_s, max_bytes=max_bytes)
 
     def try_sudo(self) -> Outcome:
-        """Run `true` as root. sudo's errors are made to be in English, since its status is the same for any cause."""
+        """Run `true` as root, to test whether sudo lets us in.
+
+        sudo exits with the same status for any cause, so callers have to read its errors, and LC_ALL=C keeps those in
+        English.
+        """
         words, data = self._elevate(["true"], b"")
         return self.run_as_user(["env", "LC_ALL=C", *words], data)
 
@@ -181,8 +198,8 @@ class Host:
         if self.root is Root.ALREADY:
             return ["env", *words], data
         if self.root is Root.PASSWORD:
-            # -k and `env` make sudo read the password despite a ticket, or an exemption in sudoers. Otherwise the
-            # command would get it.
+            # The password is the first line of the input, so sudo must always read it, or the command would get it.
+            # With -k, sudo ignores its cached authentication, and with `env`, any NOPASSWD rule for the command.
             return ["sudo", "-kS", "--prompt=", "env", *words], os.fsencode(f"{self.password}\n") + data
         return ["sudo", "-n", "env", *words], data
 
@@ -210,7 +227,11 @@ class Host:
         return done
 
     def observe_path(self) -> LoginPath | None:
-        """Return the path from this computer to the host, or to its first jump host, unless a proxy hides that."""
+        """Return the addresses between which this computer connects to the host, or to its first jump host.
+
+        Return None if they are unknown, as for a local login, or behind a ProxyCommand that we can't see through
+        (`is_opaque`).
+        """
         if not self.route or self.route[-1].is_opaque:
             return None
         configuration = self.route[-1].configuration
@@ -241,9 +262,10 @@ class Host:
             raise Unreachable(str(error)) from None
 
     def reconnect(self) -> None:
-        """Log in again now if that takes the terminal. Otherwise the next command does so by itself.
+        """Log in again now if ssh will have to ask the user something, such as a passphrase. Otherwise do nothing,
+        because the next command logs in by itself.
 
-        ssh may ask something, so call this outside any step that `terminal` is showing.
+        Call this outside any step that `terminal` is showing, so that the question stays visible.
         """
         if self.needs_terminal:
             with suppress(Unresponsive):
@@ -284,7 +306,10 @@ class Host:
 
     @property
     def public_address(self) -> str:
-        """The public IP address that ssh connects to directly, or "". A server in a cloud doesn't know that itself."""
+        """The public IP address at which ssh reaches the host, or "" if it uses a name, a private address or a proxy.
+
+        A server in a cloud often can't report this itself, because its interface only has a private address.
+        """
         with suppress(ValueError):  # ssh has a name for the host
             address = ip_address(self.configuration.get("hostname", ""))
             if not self.proxy and not is_private(address):
@@ -292,8 +317,13 @@ class Host:
         return ""
 
 
-def _select_node(login: Login, command: str, *arguments: str) -> list[str]:
-    """Return the arguments for `env` that run a command of wesher in the login's container or mesh."""
+def _make_wesher_command(login: Login, command: str, *arguments: str) -> list[str]:
+    """Return the command line for `wesher COMMAND ARGUMENTS`, such that it acts on the node that `login` is for.
+
+    For a node in a container, the line starts with the `wrapper` that enters it. For a node in a host's second mesh
+    (`instance`), the commands that have the option --unit get the name of its service. The others find the mesh by its
+    interface, which has the instance's name, so the line starts with a variable and has to be run through `env`.
+    """
     if not login.instance:
         return [*login.wrapper, "wesher", command, *arguments]
     if command in _COMMANDS_WITH_UNIT:

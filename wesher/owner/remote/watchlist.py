@@ -1,6 +1,6 @@
-"""Tell which logins lead to, or through, a host that the command is locking out.
+"""Tell which logins lead to, or through, the host of a *suspect*: a device that the command is locking out.
 
-Its thief may be waiting there, so nothing is asked of any host. We go by the user's ssh configuration and the DNS, and
+A thief may be waiting there, so we contact no host to find out. We go by the user's ssh configuration and the DNS, and
 any name or address in common counts, whatever the user, port or jump host. That also catches different machines, such
 as two behind one router, which is why the user can overrule most verdicts.
 """
@@ -55,7 +55,8 @@ class _Endpoint(NamedTuple):
     shortcuts: frozenset[str]  # see `_list_shortcuts`
 
     def may_be(self, other: _Endpoint) -> bool:
-        """Return whether the two have any address, shortcut or name in common."""
+        """Return whether the two may be the same machine, because they share an address, a name, or a fixed way to
+        connect (`shortcuts`)."""
         if self.addresses & other.addresses:
             return True
         if self.shortcuts & other.shortcuts:
@@ -97,7 +98,8 @@ class Watchlist:
         return matches([suspect.name for suspect in self.suspects], name)
 
     def is_suspect(self, hop: Connection) -> bool:
-        """Return whether this one hop may end at a suspect's host, or reach it through an opaque proxy."""
+        """Return whether this one hop of a login may end at a suspect's host, or pass through it by way of a proxy
+        command."""
         return bool(self._find_at(hop.target) or self._find_in_proxy(hop))
 
     def may_be_suspect(self, host: str) -> bool:
@@ -137,7 +139,11 @@ class Watchlist:
         return None
 
     def _find_at(self, target: Target) -> Suspect | None:
-        """Return a suspect on whose host a connection to `target` may end."""
+        """Return a suspect on whose host a connection to `target` may end, or None.
+
+        That is so if the two have a name or an address in common, or if `target` fits a token's pattern or range of
+        addresses.
+        """
         if not self.suspects:
             return None
 
@@ -239,7 +245,8 @@ class Watchlist:
 
 
 def _list_targets(suspect: Suspect) -> Iterator[Target]:
-    """Yield the destinations with which the user could log in to a suspect."""
+    """Yield every ssh destination that may lead to a suspect's host: its login, its name, and its other names and
+    addresses."""
     if suspect.login and not suspect.login.is_local:
         yield Target(suspect.login.destination)
     for host in (suspect.name, *suspect.hosts):
@@ -274,8 +281,11 @@ def _list_possible_hosts(command: str) -> Iterator[str]:
 
 
 def _list_shortcuts(configuration: Mapping[str, str]) -> Iterator[str]:
-    """Yield what leads to the same host whatever the host name is: the socket of the user's own master, and a
-    ProxyCommand with a fixed destination."""
+    """Yield the ssh settings that decide where a connection ends, whatever its host name is.
+
+    Those are a ControlPath and a ProxyCommand without a token for the host, such as %h. Two logins that share one may
+    reach the same machine.
+    """
     for option in ("controlpath", "proxycommand"):
         value = configuration.get(option, "")
         if value and not re.search("%[hnkC]", value):
@@ -292,12 +302,13 @@ def _normalise(destination: str) -> str:
 
 
 def _may_be_same_name(first: str, second: str) -> bool:
-    """Return whether they are equal, or one is the other with a domain, which a jump host's resolver may add."""
+    """Return whether two host names are equal, apart from a domain that a jump host's resolver may add."""
     return first == second or first == second.partition(".")[0] or second == first.partition(".")[0]
 
 
 def _parse_address(text: str) -> Address:
-    """Return an address without its zone, and an IPv4 one as such. Raises ValueError."""
+    """Parse an address into a form that can be compared: without an IPv6 zone, and with ::ffff:a.b.c.d as IPv4. Raises
+    ValueError."""
     address = ip_address(text.partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped:
         return address.ipv4_mapped
