@@ -27,7 +27,7 @@ from difflib import get_close_matches
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Address, Network, is_edge
+from privhelper.addressing import MAX_NAME, Address, Network, is_edge
 from privhelper.rules import HostsVerdict, judge_host_name, matches_name
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.mistakes import NAME_PATTERN
@@ -311,6 +311,8 @@ def check_node_name(name: str) -> str:
     """Return `name` if a single node may have it, or else raise ValueError."""
     _refuse_final_dot(name)
     if not re.fullmatch(_WORD, name) or name == LOCAL or judge_host_name(name) is not HostsVerdict.ACCEPTED:
+        if len(name) > MAX_NAME:
+            raise ValueError(f"{name!r} is too long; a node's name has at most {MAX_NAME} characters")
         raise ValueError(f"{name!r} is not the name of one node; use letters, digits and dashes, as in web-1")
     return name
 

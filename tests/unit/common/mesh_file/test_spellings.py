@@ -89,6 +89,7 @@ def test_an_ordinary_spelling_means_the_same(clean: str, typed: str) -> None:
         ("[db1]", "[db1.example.com]", '["db1.example.com"]'),
         ("[db1]", '["db1.example.com."]', "ends in a dot"),
         ("ci:80", "ci.:80", "ends in a dot"),
+        ("[db1]", f"[{'n' * 65}]", "at most 64 characters"),
         ("[db1]", "[[db1]]", "single brackets"),
         ('["*"]', "[*]", 'write a section as ["db*"]'),
         ("admin@192.0.2.7", "admin@192.0.2.7:2222", "for a port, write ssh://admin@192.0.2.7:2222"),
