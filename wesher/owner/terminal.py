@@ -103,7 +103,7 @@ def warn(text: str) -> None:
 
 @contextmanager
 def noting(text: str) -> Iterator[None]:
-    """Have `text` printed after any error or interruption."""
+    """If an error or an interruption ends the block, have `text` printed below its message."""
     try:
         yield
     except BaseException as error:
@@ -112,7 +112,10 @@ def noting(text: str) -> Iterator[None]:
 
 
 def quote(name: str, remarks: Iterable[object]) -> None:
-    """Keep what a node has said for `show_remarks`."""
+    """Keep lines that the node `name` may have written, for `show_remarks` to print after that name.
+
+    They are held back so that they can't pass for one of our own questions. Their number and length are limited.
+    """
     texts = [str(remark).strip() for remark in remarks]
     lines = [text for text in texts if text]
     if len(lines) > MAX_REMARKS:
@@ -139,7 +142,11 @@ def show_remarks() -> None:
 
 
 def _fold_remark(label: str, text: str, max_width: int | None) -> Iterator[str]:
-    """Yield the lines of one remark. None is wider than `max_width`, or its overflow could pass for another node's."""
+    """Yield the lines of one remark of a node, after its `label`.
+
+    No line is wider than `max_width`. The terminal would wrap a longer one, and the node could make the overflow look
+    like another node's remark.
+    """
     if max_width is not None:  # any character beyond ASCII may take two columns
         wide_count = sum(not character.isascii() for character in text)
         max_width = max(max_width - wide_count, max_width // 2)
@@ -254,14 +261,20 @@ _steps: Final = _Steps()
 
 
 def announce(names: Sequence[str], activity: str) -> None:
-    """Say that a step begins, where `track` can't show it."""
+    """Print a line that says that a step begins on these hosts.
+
+    This only prints where there is no animated display, as in a log. On a terminal, `track` shows the step instead.
+    """
     if names and not is_animated(sys.stderr):
         say(f"{abbreviate_list(names)}: {activity}")
 
 
 @contextmanager
 def track(name: str, activity: str) -> Iterator[None]:
-    """On a terminal, show the host's step while it lasts. Print nothing meanwhile. Any thread may call this."""
+    """On a terminal, show a line with a spinner for the host's step while the block lasts. Elsewhere, do nothing.
+
+    The block must not print anything. Any thread may call this.
+    """
     if is_animated(sys.stderr):
         with _steps.showing(f"{name}: {activity}"):
             yield
@@ -271,7 +284,12 @@ def track(name: str, activity: str) -> Iterator[None]:
 
 @contextmanager
 def step(name: str, activity: str, *, may_ask: bool = False) -> Iterator[None]:
-    """Like `announce` and `track` together. If ssh `may_ask` meanwhile, the step stays a plain line."""
+    """Show that one host is busy with `activity` during the block: with a spinner on a terminal, and otherwise as a
+    line.
+
+    If ssh `may_ask` the user something meanwhile, it is always a plain line, because a spinner would overwrite the
+    question.
+    """
     if may_ask or not is_animated(sys.stderr):
         say(f"{name}: {activity}")
     if may_ask:

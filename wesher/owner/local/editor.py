@@ -2,7 +2,8 @@
 
 tomlkit counts the comment above a section as the end of the previous one. It would put a new key below that comment,
 and delete the comment along with the wrong section, so headers are handled as lines of text. A hostile commit can hide
-such a line in a string, and so turn an edit into another one. Each method therefore also records what it means.
+such a line in a string, and so turn an edit into another one. Each method therefore makes its edit twice, in the text
+and in a plain dictionary of what it is meant to say, and `edit_text` checks that the two agree.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Editor:
         return _normalize(tomllib.loads(self.text)) == _normalize(self._meant)
 
     def set_head(self, key: str, value: Any) -> None:
-        """Set a key above the first section to a string or a list."""
+        """Set one of the file's top-level keys, which stand above the first section, to a string or a list."""
         # First update what the text is meant to parse to, and then the text itself.
         if isinstance(value, str):
             self._meant[key] = value
@@ -114,7 +115,7 @@ class Editor:
             self.rename(title, name)
 
     def append(self, text: str) -> None:
-        """Add text at the end, after a blank line. This doesn't record what it means."""
+        """Add text at the end, after a blank line. The caller must make the same change in `_meant`."""
         self.text = f"{self.text.rstrip()}\n\n{text}".lstrip()
 
     def add_guest(self, name: str, entry: GuestEntry, served: GuestNet) -> None:
@@ -128,6 +129,7 @@ class Editor:
         self.append(tomlkit.dumps({name: entry.to_section()}))
 
     def drop_guests(self, names: Collection[str]) -> None:
+        """Remove the sections of these guests. A name whose section isn't a guest's is ignored."""
         for name in names:
             if is_guest_section(self._meant.get(name)):
                 self._drop(name, None)
@@ -211,7 +213,7 @@ class Editor:
         del self._meant[title]
 
     def _find_title(self, name: str) -> str | None:
-        """Return the title of the section for `name`, which may have another case unless there is an exact match."""
+        """Return the title of the section for `name`, or None. Case is ignored, unless there is an exact match."""
         if name in self._meant:
             return name
         for title in self._meant:
@@ -242,11 +244,12 @@ class Editor:
 
 
 def _remove_items(array: Array, unwanted: Collection[str]) -> Array:
-    """Return a list of strings without the `unwanted` ones.
+    """Return a TOML array of strings without the `unwanted` ones, and with its layout and comments intact.
 
-    A line that has nothing else goes with its item, and so does the comment on that line. All other comments stay,
-    whereas tomlkit would delete any that follows the item.
+    If an item is alone on its line, the whole line goes, including its comment. All other comments stay. tomlkit would
+    delete any that follows the item, so this works on the array's text.
     """
+    # Go backwards, so that a removal doesn't shift the positions of the items that are still to come.
     text = array.as_string()
     for item, span in reversed(list(zip(array, list_string_spans(text), strict=True))):
         if item not in unwanted:
@@ -254,7 +257,7 @@ def _remove_items(array: Array, unwanted: Collection[str]) -> Array:
         start, end = span
 
         # Take the comma that follows the item, which may be on a later line, or else one just before it.
-        outlined = outline(text)
+        outlined = outline(text)  # so that a comma in a string or a comment isn't mistaken for it
         if comma := re.compile(r"\s*,").match(outlined, end):
             text = text[: comma.end() - 1] + text[comma.end() :]
             end += len(text[end:]) - len(text[end:].lstrip(" \t"))
@@ -262,6 +265,7 @@ def _remove_items(array: Array, unwanted: Collection[str]) -> Array:
             start = len(before) - 1
         text = text[:start] + text[end:]
 
+        # Remove the item's line if it is now empty, or only has a comment.
         line_start = text.rfind("\n", 0, start) + 1
         line_end = text.find("\n", start) + 1
         if line_end and not outline(text[line_start:line_end]).strip():
@@ -280,7 +284,8 @@ Edit = Callable[[Editor], None]
 
 
 def edit_text(text: str, edit: Edit) -> str | None:
-    """Return `text` after an edit, or None unless the result is exactly what was meant.
+    """Return a mesh file's `text` after an `edit`, or None if that fails, or the result doesn't parse to exactly what
+    the edit was meant to produce.
 
     All lines get the line ending of the first.
     """

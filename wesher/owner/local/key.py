@@ -49,7 +49,7 @@ class OwnerKey:
 
     @property
     def successor(self) -> OwnerKey:
-        """The key that `owners replace` creates, until it has finished."""
+        """The new key, at the temporary path where `owners replace` keeps it until that command has finished."""
         return OwnerKey(f"{self.path}.new")
 
     def read_public(self) -> OwnerEntry:
@@ -89,6 +89,7 @@ class OwnerKey:
             raise CommandError(f"ssh-keygen cannot create {self.path}: {find_failure_reason(done.errors)}")
 
     def read_record(self, net: Network) -> OwnerRecord:
+        """Return this computer's record of what the key has signed and revoked in the mesh with this overlay `net`."""
         return read_record(self.path, net)
 
     def add_to_record(self, net: Network, lines: Iterable[str]) -> None:
@@ -129,13 +130,16 @@ class OwnerKey:
         return _hash_signature(done)
 
     def is_repeatable(self, label: bytes, secret: bytes) -> bool:
-        """Return whether `derive_secret` will return this secret again, which it wouldn't with an ssh agent that
-        randomizes its signatures. If signing takes a passphrase, no agent is involved, so this needn't ask for it."""
+        """Return whether `derive_secret` will return this `secret` for the `label` again.
+
+        It won't if an ssh agent randomizes its signatures, so we sign once more, without prompts. If that fails, we
+        take it that the key needs a passphrase. No agent is involved then, and ssh-keygen's own signatures never vary.
+        """
         done = self._sign_through_pipe(label, may_ask=False)
         return done.status != 0 or _hash_signature(done) == secret
 
     def _sign_through_pipe(self, message: bytes, *, may_ask: bool) -> Outcome:
-        """Sign without writing the signature to any disk."""
+        """Have ssh-keygen sign `message` through pipes, so that the signature, a secret, never touches a disk."""
         command = ["ssh-keygen", "-q", "-Y", "sign", "-n", _SECRET_NAMESPACE, "-f", self.path]
         try:
             return exchange(command, message, _PASSPHRASE_TIMEOUT_S, variables=_NO_ASKPASS, may_ask=may_ask)
@@ -145,7 +149,11 @@ class OwnerKey:
             raise CommandError(f"ssh-keygen cannot sign with {self.path}: {error}") from None
 
     def _unlock(self, sign: Callable[[], Outcome]) -> Outcome:
-        """Call `sign` until the user gets the passphrase right. Raises CommandError unless it succeeds."""
+        """Call `sign`, which runs ssh-keygen, and return its outcome. If the user mistypes the passphrase, let them try
+        again.
+
+        Raises CommandError if it fails in the end.
+        """
         done = sign()
         for _ in range(_MAX_PASSPHRASE_TRIES - 1):
             if "incorrect passphrase" not in done.errors or not terminal.has_terminal():

@@ -42,7 +42,7 @@ class KeyCopies:
 
     @classmethod
     def find(cls, key: OwnerKey, inventory: Inventory) -> KeyCopies | None:
-        """Return the copies that belong to this key, or None if it is missing or no owner's, as in a CI job."""
+        """Return the user's copies for this mesh, or None if their `key` is missing or no owner's, as in a CI job."""
         with suppress(CommandError, OSError):
             if inventory.net is not None and key.read_public().key in inventory.owner_keys:
                 return cls(key, inventory.net)
@@ -100,8 +100,12 @@ class KeyCopies:
             os.unlink(self._find_path(public_key))
 
     def _make_label(self, public_key: bytes) -> bytes:
-        """Return what identifies a copy. It has the net, so that a commit can't name the key of another mesh, and the
-        owner, so that a new owner key has no copies that it can't open."""
+        """Return the text from which a copy's file name and encryption secret are derived.
+
+        It includes the overlay net, so that a commit to one mesh file can't get at another mesh's key by naming it. It
+        also includes the owner's key, so that after that is replaced, the old copies, which no longer open, aren't
+        found.
+        """
         owner = self.owner.read_public().key
         return f"{encode_key(owner)} {self.net} {encode_key(public_key)}".encode("ascii")
 

@@ -1,4 +1,8 @@
-"""The mesh file on this computer, together with the user's key and what they trust."""
+"""The mesh file on this computer, together with the user's key and what they trust.
+
+Anyone who can commit may have edited the file, so its logins, owners and guests are only *trusted* once the user has
+reviewed them with `wesher-owner trust` (trust.py).
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,7 @@ class Project:
         return TrustFile(f"{self.key.path}.trusted", os.path.abspath(self.path))
 
     def open_session(self) -> AbstractContextManager[Session]:
+        """Return a context manager for a new session, in which a command logs in to the hosts."""
         return open_session(f"{self.key.path}.sudo", self.trust_file.read())
 
     def refuse_in_repository(self, path: str, fix: str) -> None:
@@ -83,7 +88,8 @@ class Project:
         return file
 
     def review(self, *, yes: bool) -> None:
-        """Have the user confirm what is new in the file, and then trust it."""
+        """Carry out `wesher-owner trust`: show how the file differs from what the user has reviewed before, have them
+        confirm that, and save it as trusted."""
         trusted = self.trust_file.read()
         # If the file is deleted, its publisher stays trusted until the user confirms the removal here. So if there is a
         # trusted publisher, a missing file must not be an error. `may_create` makes it read as an empty one.
@@ -124,6 +130,7 @@ class Project:
         terminal.say(message)
 
     def _has_other_owners(self, inventory: Inventory) -> bool:
+        """Return whether the file has any owner besides the user. If the user has no key, every owner counts."""
         try:
             own_key = self.key.read_public().key
         except (CommandError, OSError):  # some commands need no key
@@ -150,7 +157,11 @@ class Project:
         self.trust_file.save(replace(trusted, nodes=nodes))
 
     def point_out_mentions(self, name: str) -> None:
-        """Warn of the lines that still mention a node, since a later one of that name would inherit what they grant."""
+        """Warn of the lines that still mention a device's former name, as in a rule or a group.
+
+        A later device of that name would inherit whatever they grant.
+        """
+        # This finds the name as a whole item in a string, as in "web1+NAME:22", but not in a comment.
         mention = re.compile(rf"""^[^#]*["'+=]{re.escape(name)}["':+]""", re.IGNORECASE)
         line_numbers = []
         for number, line in enumerate(self._read_text().split("\n"), start=1):
@@ -164,7 +175,8 @@ class Project:
 
     def _apply(self, edit: Edit, text: str, before: Inventory) -> tuple[str, MeshFile]:
         """Return the file's `text` after an edit, and that text parsed. Nothing is written."""
-        # A commit could point a link at any empty file, or at that of another mesh.
+        # A commit could point a link at any empty file, or at that of another mesh, and we would then write there. So
+        # only edit through a link if the user has reviewed the nodes behind it.
         if os.path.islink(self.path) and not self._has_trusted_nodes(before):
             raise CommandError(f"{self.path} is a link to a file without trusted nodes; name that file with --file")
 
@@ -174,6 +186,7 @@ class Project:
         return new_text, self._parse(new_text, " after this change")
 
     def _has_trusted_nodes(self, inventory: Inventory) -> bool:
+        """Return whether the `inventory` has any nodes, and nothing that the user has yet to review."""
         return bool(inventory.nodes) and not any(list_untrusted(self.trust_file.read(), inventory))
 
     def _read_text(self) -> str:
@@ -206,6 +219,7 @@ class Project:
         write_file(path, text.encode(), mode=existing.st_mode & 0o777, owner=(uid, gid))
 
     def _parse(self, text: str, when: str = "", *, check_assertions: bool = True) -> MeshFile:
+        """Parse the file's `text`. An error starts with the file's path and `when`, such as " after this change"."""
         try:
             return parse_mesh_file(text.encode(), check_assertions=check_assertions)
         except ValueError as error:
@@ -252,13 +266,17 @@ def expand_word(inventory: Inventory, word: str) -> Sequence[str]:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The NODES of a command that also covers members without a login. The methods raise CommandError."""
+    """Which nodes a command is about, by its arguments NODES. The methods raise CommandError.
+
+    This is for commands such as `status`, which also cover the members without a login. Those aren't known until a node
+    has been asked, so the patterns are kept as well as the logins.
+    """
 
     words: Mapping[str, Sequence[str]]  # with the patterns that each stands for
     chosen: Sequence[str]  # the matching nodes that have a login
-    logins: Mapping[str, Login]  # of the chosen nodes; without any, all, because it takes a node to ask a member
-    waived: Sequence[str]  # the patterns of --allow-drift
-    is_affected: Callable[[str], bool] = bool  # narrows the members that the words stand for
+    logins: Mapping[str, Login]  # those of the chosen nodes or, if there are none, all: some node must ask the members
+    waived: Sequence[str]  # the patterns of --allow-drift, for the members that may differ from the file
+    is_affected: Callable[[str], bool] = bool  # a further test that a member's name must pass; by default, all do
 
     @classmethod
     def parse(cls, inventory: Inventory, words: Sequence[str], waived: Sequence[str] = ()) -> Selection:
@@ -283,7 +301,10 @@ class Selection:
         return all_patterns
 
     def check(self, known: Collection[str], guests: Collection[str]) -> None:
-        """Check that each word matches one of the `known` names and tokens. Raises CommandError if one doesn't."""
+        """Raise CommandError if one of the words matches none of the `known` nodes and tokens.
+
+        If it matches one of the `guests` instead, the error says how to ask about a guest.
+        """
         for word, patterns in self.words.items():
             if any(matches(patterns, name) for name in known):
                 continue

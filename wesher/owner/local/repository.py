@@ -1,4 +1,4 @@
-"""Which files a commit can replace.
+"""Tell which files a commit to the mesh file's repository could replace, so that no key or release is taken from there.
 
 Being ignored or untracked is no protection, because `git pull` overwrites an ignored file without a word. This doesn't
 ask git, which may be missing, or may refuse a checkout that belongs to another user.
@@ -17,8 +17,11 @@ _MAX_LINKS: Final = 40  # no system opens a path with more
 
 
 def is_in_repository(path: str, mesh_file: str) -> bool:
-    """Return whether `path`, or any link on the way to it, is in a git work tree that holds the `mesh_file` or a link
-    to that. Neither has to exist."""
+    """Return whether a commit to the repository of the `mesh_file` could replace `path`.
+
+    That is so if `path`, or any symbolic link on the way to it, is in a git work tree that holds the mesh file or a
+    link to that. Neither file has to exist.
+    """
     # Inodes are compared, because a Mac ignores the case of names.
     work_trees = set()
     for holder in _list_holders(mesh_file):
@@ -39,7 +42,11 @@ def is_linked_in_repository(path: str) -> bool:
 
 
 def _list_holders(path: str) -> Iterator[Path]:
-    """Yield the real directory of each link that `path` leads through, and finally that of the file."""
+    """Resolve `path` step by step. Yield the directory that holds each symbolic link on the way, and finally the one
+    that holds the file itself.
+
+    Whoever can write to any of these decides which file the path leads to.
+    """
     reached = Path.cwd()
     remaining_parts = list(Path(path).parts)
     link_count = 0
@@ -55,7 +62,10 @@ def _list_holders(path: str) -> Iterator[Path]:
 
 
 def _list_work_trees(directory: Path) -> Iterator[Path]:
-    """Yield the nearest work tree and, if that is a submodule, whose .git is only a file, those around it."""
+    """Yield the root of the git work tree that contains `directory`, if any.
+
+    If that is a submodule, whose .git is only a file, also yield the work trees around it.
+    """
     for candidate in (directory, *directory.parents):
         if os.path.exists(candidate / ".git"):
             yield candidate

@@ -25,8 +25,11 @@ class Peer(NamedTuple):
 
 
 def find_local_name(interface: str = "") -> str:
-    """Return this computer's name in the mesh, or the one that it would get. The agent isn't asked, because this name
-    may be signed."""
+    """Return this computer's name in the mesh, or else its host name, which it would get on joining.
+
+    The name comes from the helper's options. The agent isn't asked, because it may be compromised, and the owner may
+    sign this name.
+    """
     with suppress(OSError):  # as on a Mac
         if helper := find_helper(interface or OPTIONS_BY_NAME["interface"].default):
             return helper.settings["node-name"]

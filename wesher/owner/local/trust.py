@@ -67,8 +67,10 @@ class TrustFile:
         return [self._parse(entry) for entry in self._read_all().values()]
 
     def save(self, inventory: Inventory) -> None:
-        """Trust `inventory` in place of what was trusted of the mesh file before. Members that a later release has
-        added to the entry stay."""
+        """Trust `inventory` in place of what was trusted of the mesh file before.
+
+        Any JSON keys that a later release has added to the entry are kept.
+        """
         entries = self._read_all()
         if self.mesh_file in entries:
             self._parse(entries[self.mesh_file])  # an entry that we can't read must not be overwritten
@@ -84,6 +86,7 @@ class TrustFile:
             return entries
 
     def _parse(self, entry: dict[str, Any]) -> Inventory:
+        """Return the inventory in one entry, after checking that it isn't in a later format."""
         with self._explaining_errors():
             StoredFile.TRUST.check_json(self.path, entry)
             for part, max_fields in _MAX_FIELDS.items():
@@ -93,6 +96,7 @@ class TrustFile:
 
     @contextmanager
     def _explaining_errors(self) -> Iterator[None]:
+        """Turn the errors of reading the trust file into a CommandError that says what to do."""
         try:
             yield
         except LaterFormat as error:
@@ -188,7 +192,10 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]
 
 
 def _list_extensions(old: Mapping[str, GuestEntry], new: Mapping[str, GuestEntry]) -> Iterator[Difference]:
-    """Yield the guests whose access lasts longer. That is easy to miss in a guest's own row, or behind a new name."""
+    """Yield a row for each guest whose access now expires later than before, or no longer at all.
+
+    That would be easy to miss in the guest's own row. Guests are matched by key, so that a new name can't hide it.
+    """
     by_key = {entry.public_key: entry for entry in old.values()}
     for name, entry in new.items():
         former = by_key.get(entry.public_key, old.get(name))
@@ -198,7 +205,11 @@ def _list_extensions(old: Mapping[str, GuestEntry], new: Mapping[str, GuestEntry
 
 
 def _list_moved_keys(old: Inventory, new: Inventory) -> Iterator[Difference]:
-    """Yield each guest-key whose private key would go to another node, or to another login for the same node."""
+    """Yield a row for each guest-key whose private half would go to another node, or to another login for the same
+    node.
+
+    `apply` sends a hub that private key, so a commit could otherwise have it sent to an attacker unnoticed.
+    """
     old_places = _locate_keys(old)
     for key, place in _locate_keys(new).items():
         if old_places.get(key) != place:
@@ -216,7 +227,10 @@ def _locate_keys(inventory: Inventory) -> dict[bytes, str]:
 
 
 def list_regrouped(old: Inventory, new: Inventory, groups: Iterable[str] = ()) -> Iterator[Difference]:
-    """Yield those of the `groups`, or by default of all, whose new members match other devices than the old ones."""
+    """Yield a row for each group that matches other devices in `new` than it did with its `old` members.
+
+    Both lists of members are matched against the devices in `new`. If any `groups` are named, only those are compared.
+    """
     devices = NameIndex((*new.nodes, *new.guests))
     for group in groups or {**old.groups, **new.groups}:
         before = ", ".join(devices.select(old.groups.get(group, ())))
@@ -226,7 +240,10 @@ def list_regrouped(old: Inventory, new: Inventory, groups: Iterable[str] = ()) -
 
 
 def _compare(label: str, old: Mapping[str, object], new: Mapping[str, object]) -> Iterator[Difference]:
-    """Yield each name whose value differs. A missing name is shown as "-", and the value None as "none"."""
+    """Yield a row, with the subject `label NAME`, for each name whose value differs between `old` and `new`.
+
+    A missing name is shown as "-", and the value None as "none".
+    """
     for name in {**old, **new}:
         old_value = old.get(name, "-")
         new_value = new.get(name, "-")
@@ -235,7 +252,11 @@ def _compare(label: str, old: Mapping[str, object], new: Mapping[str, object]) -
 
 
 def follow_edit(trusted: Inventory, before: Inventory, after: Inventory) -> Inventory:
-    """Return `trusted` with the changes that one of our own commands has made to the file, and with no others."""
+    """Return the `trusted` inventory, updated for an edit that one of our own commands has made to the file.
+
+    The user needn't review their own edit, from `before` to `after`. Any other difference, such as one that a `git
+    pull` has brought, stays untrusted.
+    """
     return replace(
         trusted,
         groups=_follow_groups(trusted, before, after),
@@ -248,7 +269,10 @@ def follow_edit(trusted: Inventory, before: Inventory, after: Inventory) -> Inve
 
 
 def _follow_groups(trusted: Inventory, before: Inventory, after: Inventory) -> dict[str, Sequence[str]]:
-    """Return the trusted groups, with each device that the edit has added among the members of those that match it."""
+    """Return the trusted groups after one of our own edits.
+
+    A device that the edit has added becomes a trusted member of each group that matches it. No other change is trusted.
+    """
     old_devices = {*before.nodes, *before.guests}
     added_devices = [name for name in (*after.nodes, *after.guests) if name not in old_devices]
 
@@ -269,9 +293,10 @@ def _follow_owners(trusted: Inventory, before: Inventory, after: Inventory) -> l
 
 
 def _follow_guests(trusted: Inventory, before: Inventory, after: Inventory) -> dict[str, GuestEntry]:
-    """Like `_follow`, but leave out a guest that the edit has only rewritten, and that wasn't trusted before.
+    """Return the trusted guests, updated for those that one of our own edits has added, changed or removed.
 
-    Renaming a node rewrites the sections of its guests, among which may be one that a `git pull` has just brought.
+    A guest that wasn't trusted before doesn't become so by being changed. Renaming a node rewrites the sections of all
+    its guests, among which may be one that a `git pull` has just brought.
     """
     guests = _follow(trusted.guests, before.guests, after.guests)
     for name, entry in before.guests.items():

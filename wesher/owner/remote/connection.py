@@ -112,7 +112,8 @@ def _parse_proxy_command(proxy_command: str) -> Target | None:
 
 
 class _Failure(NamedTuple):
-    """A failed login, whose `outcome` is repeated `until` this monotonic time."""
+    """A failed login. Its `outcome` is returned `until` this monotonic time instead of trying again, so that we don't
+    trip or prolong a rate limit."""
 
     outcome: Outcome
     until: float
@@ -188,7 +189,10 @@ class Connection:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether it goes through a proxy that we can't replace with our own login to a jump host."""
+        """Whether ssh reaches the target through a proxy that isn't a plain jump host.
+
+        We can't tell where such a proxy connects, or replace it with a login of our own.
+        """
         return bool(self.proxy) and self._jump_host is None
 
     @property
@@ -286,7 +290,8 @@ class Connection:
         return True
 
     def close(self) -> None:
-        """Stop our own master, if it is running, and let go of a shared one. The next command logs in again."""
+        """Stop our own master connection if it is running. One that is shared with the user's own ssh stays open, and
+        we only stop using it. The next command logs in again."""
         self.is_shared_with_user = False
         if self.is_open:
             with suppress(Unresponsive):

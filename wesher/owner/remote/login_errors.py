@@ -21,7 +21,7 @@ _NO_CONNECTION: Final = re.compile(
     "|no answer within|its jump host"
 )
 _NO_PATH: Final = re.compile("connect to host .*(?:timed out|No route|unreachable)")
-_SILENCE: Final = re.compile(
+_NO_ANSWER: Final = re.compile(
     r"ssh: connect to host (?P<host>[\w.:-]+) port (?P<port>[0-9]+): .*(?:timed out|No route)", re.ASCII
 )
 _DROPPED: Final = re.compile("_exchange_identification|Connection (closed|reset) by")
@@ -34,7 +34,11 @@ _SUDO_FIXES: Final = {
 
 
 def may_need_terminal(host: Host, probe: Outcome) -> bool:
-    """Return whether ssh may have a question, such as for a passphrase or about a new host key, and may ask it."""
+    """Return whether a login that has failed without the terminal is worth repeating with it.
+
+    It is if ssh may have a question, such as for a passphrase or about a new host key, and is allowed to ask. It isn't
+    if ssh has got no connection at all.
+    """
     may_ask = any(hop.may_have_terminal for hop in host.route)
     if not may_ask or probe.status != SSH_FAILED:
         return False
@@ -93,10 +97,8 @@ def check_sudo(host: Host, done: Outcome) -> None:
 
 
 def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
-    """Return the cause and the fix if ssh has got no connection because this computer uses a guest's exit.
-
-    Otherwise return an empty string.
-    """
+    """Return the cause and the fix if ssh may have got no connection because this computer is a guest, and sends its
+    traffic through an exit node. Otherwise return ""."""
     if "Could not resolve hostname" in errors:
         return explain_own_exit(host, trusted, is_resolved=False)
     if _NO_PATH.search(errors):
@@ -124,8 +126,8 @@ def _explain_ssh(host: Host, errors: str) -> str:
         return f"cannot log in; for this computer, write {host.name}=local, which needs no ssh"
     if "Could not resolve hostname" in errors:
         return f"ssh cannot find {host.login.host}; name each host as you do for ssh, or write local for this computer"
-    if silence := _SILENCE.search(errors):
-        explanation = _explain_silence(host, tried=silence["host"], port=silence["port"])
+    if no_answer := _NO_ANSWER.search(errors):
+        explanation = _explain_no_answer(host, tried=no_answer["host"], port=no_answer["port"])
         if explanation:
             return explanation
     return f"cannot log in; try again once this works: ssh {host.login.destination}"
@@ -163,7 +165,7 @@ def _suggest_allowing_prompts(host: Host) -> str:
     return f"set {PROMPTS_VARIABLE}={value}"
 
 
-def _explain_silence(host: Host, tried: str, port: str) -> str:
+def _explain_no_answer(host: Host, tried: str, port: str) -> str:
     """Return why ssh got no answer from `tried`, a name or an address in the mesh. Return "" for any other host.
 
     If this computer is a node, wesher writes each peer's name and overlay address into the hosts file. The entry stays

@@ -1,4 +1,8 @@
-"""What an owner may sign, given what has been signed so far."""
+"""Decide what an owner may sign, given what has been signed so far.
+
+An owner approves a node by signing its name, keys and address. They can also sign a token, with which any machine whose
+name starts with the token's prefix can approve itself.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ _KEY_OR_TOKEN: Final = re.compile(r".{43}=|.*\*")
 
 
 class KeyInUse(CommandError):
-    """The key of the node `name` is signed for the node `holder`."""
+    """The node `name` was about to be approved with a key that is already signed for another node, the `holder`."""
 
     def __init__(self, name: str, holder: Name) -> None:
         super().__init__(
@@ -51,7 +55,10 @@ class Ledger:
         return is_signed((self.signer,), self.net, signed.statement, signed.signature)
 
     def list_names(self) -> list[tuple[str, str]]:
-        """Return each key that is known to have been signed, with its name or its token's pattern. Some are revoked."""
+        """Return a pair (key, name) for each key that is known to have been signed, even if it was revoked since.
+
+        A token's name is its pattern, such as `web-*`.
+        """
         pairs = list(self.record.names.items())
         for certificate in self.statements.certificates:
             pairs.append((encode_key(certificate.public_key), certificate.name))
@@ -64,16 +71,18 @@ class Ledger:
         return {key for key, signed_name in self.list_names() if signed_name.lower() == name.lower()}
 
     def find_revoked(self) -> set[str]:
-        """Return the keys that the mesh or the record has as revoked.
+        """Return the keys that are revoked, according to the nodes or to this computer's record.
 
-        A revocation in the record may never have reached the mesh, so it doesn't count while the mesh has the approval.
+        A revocation in the record may never have reached the nodes, so it doesn't count while they still have that
+        key's approval.
         """
         approved_in_mesh = {encode_key(approval.public_key) for approval in self.statements.approvals.values()}
         revoked_in_mesh = set(map(encode_key, self.statements.revoked))
         return (self.record.revoked - approved_in_mesh) | revoked_in_mesh
 
     def list_taken_addresses(self, name: str) -> dict[Address, str]:
-        """Return the addresses that are approved for other names, with those names."""
+        """Return the addresses that the node `name` can't get, because they are approved for another node. Each maps to
+        that node's name."""
         revoked = self.find_revoked()
         holders: dict[Address, str] = {}
         for address, key in self.record.keys.items():

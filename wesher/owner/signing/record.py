@@ -58,7 +58,10 @@ class OwnerRecord:
         return contacts[-1] if contacts else ""
 
     def find_related_keys(self, key: str) -> set[str]:
-        """Return all keys that one node has been given for new names or addresses, including this one."""
+        """Return all keys that the node with this `key` has been given, including this one.
+
+        A node gets a new key for a new name or address, so this follows the chain of `replacements` both ways.
+        """
         related_keys = {key}
         while True:
             known_count = len(related_keys)
@@ -88,7 +91,10 @@ class OwnerRecord:
             self.revoked.add(fields["key"])
 
     def _add_signed(self, name: str, address: str, key: str) -> None:
-        """Take note of a node and its `address`, or of a token and its range. If that is invalid, keep the name."""
+        """Take note of a signed node and its `address`, or of a signed token and its range of addresses.
+
+        If the address is missing or invalid, the name is still noted for the key.
+        """
         self.names.setdefault(key, name)
         with suppress(ValueError):
             if "/" in address:

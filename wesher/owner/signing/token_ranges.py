@@ -128,8 +128,11 @@ def _has_usable_address(net: Network, addresses: Network) -> bool:
 
 
 def _list_candidates(net: Network, prefix: str) -> Iterator[Network]:
-    """Yield ranges of the size in the table above. The first depends on the prefix, so that two owners who don't know
-    of each other's tokens are unlikely to pick the same."""
+    """Yield the ranges in `net` that a token could get, of the size in the module's table.
+
+    Where the list starts depends on a hash of the `prefix`, so that two owners who don't know of each other's tokens
+    are unlikely to pick the same range.
+    """
     net_bits = net.max_prefixlen - net.prefixlen
     # A sixteenth of the net, but at least 32 addresses, unless that would be more than a quarter.
     host_bits = min(max(net_bits - 4, 5), net_bits - 2, MAX_HOST_BITS)
