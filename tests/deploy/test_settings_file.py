@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from ipaddress import ip_address, ip_network
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -17,6 +17,7 @@ from tests.lab import until
 from tests.lab.faults import expect_cause
 from tests.lab.mesh import CLUSTER_KEY_TEXT
 from tests.lab.owner import Owner
+from wesher.common.rpc.protocol import Apply, Done, Facts, GetFacts, GetPlan, Plan, Refusal, decode, encode
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -101,6 +102,24 @@ def test_a_mistake_is_named_and_the_last_good_rules_stay_in_force(fresh: Machine
     assert CLUSTER_KEY_TEXT not in fresh.run_ok("journalctl", "--boot")
     search = ("grep", "-rlsF", "--devices=skip", CLUSTER_KEY_TEXT, "/etc", "/run")
     assert fresh.run("setpriv", "--reuid=wesher-priv", "--regid=wesher-priv", "--clear-groups", *search).out == ""
+
+
+def test_the_owner_can_close_a_port_despite_a_mistake(machine: Machine) -> None:
+    def ask(request: object) -> Any:
+        machine.write("/run/request", encode(request).decode())
+        return decode(machine.run_ok("sh", "-c", "wesher rpc </run/request").encode(), Done, Facts, Plan, Refusal)
+
+    start(machine)
+    edit(machine, MISTAKES[5])
+    mistaken = machine.run_ok("cat", SETTINGS)
+    assert ("WESHER_ALLOW", "web*:5432") in ask(GetFacts(with_agent=False)).settings
+
+    values = (("WESHER_ALLOW", "none"),)
+    done = ask(Apply(values=values, digest=ask(GetPlan(values=values)).digest))
+    assert isinstance(done, Done), done
+    assert "@ports_5432" not in list_rules(machine)
+    assert machine.run_ok("cat", f"{SETTINGS}.rejected-1") == mistaken
+    assert machine.run_ok("stat", "--format=%a", SETTINGS, f"{SETTINGS}.rejected-1") == "600\n600\n"
 
 
 def test_the_last_good_settings_outlast_a_power_cut_and_a_full_disk(factory: MachineFactory, machine: Machine) -> None:
