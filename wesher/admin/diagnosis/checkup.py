@@ -55,7 +55,7 @@ class Checkup(NamedTuple):
 
 
 class _HostFacts(NamedTuple):
-    """What only root can find out. None of it involves the agent."""
+    """What only root can detect. None of it involves the agent."""
 
     problems: list[str]
     ingress: Ingress

@@ -49,7 +49,7 @@ class Departure:
 
     @classmethod
     def begin(cls, session: Session, inventory: Inventory, names: Collection[str]) -> Departure:
-        """Log in to those of these nodes that have a login, and find out where there is anything to stop."""
+        """Log in to those of these nodes that have a login, and learn where there is anything to stop."""
         logins = {name: login for name, login in list_logins(inventory).items() if name in names}
         session.log_in(logins, any_will_do=True)
 

@@ -81,7 +81,7 @@ class Revocation:
     failed_agents: Sequence[str] = ()  # the nodes that are up, but take no signature from us or from gossip
 
     def prepare(self, *, is_stolen: bool) -> None:
-        """Log in to the nodes that stay, find out what the targets stand for, and point out what else is affected.
+        """Log in to the nodes that stay, learn what the targets stand for, and point out what else is affected.
 
         If the targets are stolen devices, avoid every login that may lead to or through one of them.
         """

@@ -185,7 +185,7 @@ class _EndpointTest:
     def _try_addresses(self, node_key: bytes, addresses: Iterable[Address]) -> None:
         """Shake hands with each address that can be tested from here, and note why any other is skipped."""
         for address in addresses:
-            source = paths.find_source_address(address)  # it is in the mesh if a subnet route or an exit leads there
+            source = paths.find_source_address(address)  # it is in the mesh if a subnet route or an exit covers it
             if process.cancelled.is_set():
                 self._skipped[address] = "the command was interrupted"
             elif self.is_avoided(str(address)):

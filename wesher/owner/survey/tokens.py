@@ -78,7 +78,7 @@ class Inviter:
             return
 
         (node,) = holders
-        with suppress(ValueError):  # it is no address or DNS name
+        with suppress(ValueError):  # it is not a valid address or DNS name
             if node.public_key:
                 key.add_to_record(node.net, [f"at {parse_shared_contact(self.at)} {encode_key(node.public_key)}"])
 

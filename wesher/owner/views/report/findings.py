@@ -156,7 +156,7 @@ def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
 
 def _list_broken(node: Device) -> list[Device]:
     """Return the peers to which the node's tunnels are broken."""
-    if BROKEN not in node.paths.values():  # the usual case, and much quicker to find out
+    if BROKEN not in node.paths.values():  # the usual case, and much quicker to detect
         return []
     return [peer for peer, path in node.paths.items() if path == BROKEN]
 
