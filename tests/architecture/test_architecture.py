@@ -53,10 +53,15 @@ HOMES = {  # a library, and the only modules that may import it
     "segno": {"wesher.common.output.guest_app"},
     "pwd": {"wesher.common.host.users"},
     "jinja2": {"wesher.owner.views.report.page"},
-    "rich": {"wesher.owner.terminal"},
+    "rich": {"wesher.owner.terminal", "wesher.owner.tables"},
     "tomlkit": {"wesher.owner.views.guests", "wesher.owner.local.editor"},
     "subprocess": {"wesher.common.host.programs", "wesher.owner.process"},
-    "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.admin.installer", "wesher.owner.remote.session"},
+    "shutil": {
+        "wesher.launcher.wireguard.wireguard_go",
+        "wesher.admin.installer",
+        "wesher.owner.remote.session",
+        "wesher.owner.terminal",
+    },
 }
 HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`
     "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard"},
@@ -246,6 +251,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.owner.local.this_node": "the user's own `wesher members`",
         "wesher.owner.local.trust": "the user's own record of what they have reviewed",
         "wesher.gateway.state": "root's own `wesher gateway`",
+        "wesher.gateway.exit_filter": "root's own `wesher rpc`",
         "wesher.admin.diagnosis.host.swarm": "Docker's daemon.json, which is root's",
         "wesher.common.state.saved_state": "the state file, which has a reader of its own",
     }

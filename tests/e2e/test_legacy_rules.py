@@ -10,8 +10,8 @@ import pytest
 from tests.lab import Lab
 from tests.lab.namespaces import inside
 from wesher.common.firewalls.foreign_rules import Packet, is_dropped
-from wesher.common.firewalls.legacy_rules import parse_legacy
 from wesher.gateway.foreign_tables import read_legacy_tables
+from wesher.gateway.legacy_rules import parse_legacy
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it needs no mesh")]
 

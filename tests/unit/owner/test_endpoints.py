@@ -14,7 +14,7 @@ import pytest
 
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost, make_key
-from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
+from tests.unit.owner.views.report.reading import have_say, list_blamed, parse, read
 from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc.protocol import Facts
 from wesher.owner.fleet.endpoints import Result

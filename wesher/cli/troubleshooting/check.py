@@ -25,6 +25,7 @@ class CheckCommand(GroupedCommand):
     """With --unit, an installed service's options are parsed first, followed by those on the command line."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Add the options of the service that is to be checked, if any. Raises UsageError if --unit names none."""
         if ctx.resilient_parsing:  # shell completion doesn't need the service's options
             return super().parse_args(ctx, args)
         try:

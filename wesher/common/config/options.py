@@ -376,7 +376,8 @@ def parse_seconds(text: str) -> float:
 
 
 def parse_duration(text: str) -> int:
-    """Like `parse_seconds`, for how long something stays valid. That needs a unit, since 90 hardly means seconds."""
+    """Return the seconds for which something stays valid. Raises ValueError without a unit, since 90 hardly means
+    seconds."""
     duration_s = int(parse_seconds(text)) if re.fullmatch("[0-9]+[smhd]", text) else 0
     if not duration_s:
         raise ValueError(f"{text!r} is not a duration; use a number followed by s, m, h or d, as in 7d")

@@ -151,7 +151,7 @@ def find_line(text: str, title: str, key: str = "") -> int | None:
 
 @contextmanager
 def locating(text: str, title: str, key: str = "") -> Iterator[None]:
-    """Add the line of a section's `key` to any ValueError.
+    """Raise any ValueError again, with the line of a section's `key`.
 
     If the title, the key or its value has a character that only looks like a valid one, name that instead.
     """

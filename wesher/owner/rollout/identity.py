@@ -71,7 +71,10 @@ class IdentityChange:
 
     def run_signed(self, *, yes: bool) -> Identity:
         """Make the change in a mesh with owners: have the node create a new key, sign for it, let the node try it, and
-        tell the other nodes which key is no longer valid."""
+        tell the other nodes which key is no longer valid.
+
+        Raises CommandError if the new name or address is taken, if the user declines, or if the node fails.
+        """
         session = self.session
         name = self.host.name
 

@@ -83,7 +83,8 @@ class Revocation:
     def prepare(self, *, is_stolen: bool) -> None:
         """Log in to the nodes that stay, learn what the targets stand for, and point out what else is affected.
 
-        If the targets are stolen devices, avoid every login that may lead to or through one of them.
+        If the targets are stolen devices, avoid every login that may lead to or through one of them. Raises
+        CommandError if they stand for nothing.
         """
         session = self.session
         inventory = self.inventory
@@ -309,7 +310,10 @@ class Revocation:
                 self.unconfirmed_guests = self.guest_revocation.carry_out(self.cut_off)
 
     def sign(self) -> None:
-        """Sign the revocations of the keys, if there are any. If `confirm` hasn't covered them, ask the user first."""
+        """Sign the revocations of the keys, if there are any. If `confirm` hasn't covered them, ask the user first.
+
+        Raises CommandError if the user declines, or if no node would obey them.
+        """
         signing = self.signing
         if signing is None:
             return

@@ -146,8 +146,8 @@ def members_to_json(states: Sequence[MemberState]) -> list[dict[str, object]]:
 
 
 def require_in_force(states: Sequence[MemberState]) -> None:
-    """Make the command fail, with NotInForce, if any of these members differs from the file, or is online but hasn't
-    answered. A member that is waived doesn't count.
+    """Raise NotInForce if any of these members differs from the file, or is online but hasn't answered. A member that
+    --allow-drift excuses doesn't count.
 
     The error refers to the fixes of `describe_members`, so show those first.
     """

@@ -1,4 +1,4 @@
-"""Decode a table of iptables-legacy, as the kernel hands it out, into the rules of foreign_rules.py.
+"""Decode a table of iptables-legacy, as the kernel hands it out, into the rules of common/firewalls.
 
 `iptables-legacy-save` would do that too, but it needs CAP_NET_RAW, if only because of the kind of socket it opens. The
 layout is part of the kernel's ABI (linux/netfilter_ipv4/ip_tables.h). A table is one run of entries, each made of a

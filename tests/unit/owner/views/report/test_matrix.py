@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from privhelper.rules import matches_name
 from tests.unit.owner.fake_hosts import report_rules
-from tests.unit.owner.report.company import NET, OFFICE, make_fleet
+from tests.unit.owner.views.report.company import NET, OFFICE, make_fleet
 from wesher.owner.fleet.members import Silence, Verdict
 from wesher.owner.views.report.devices import Mesh
 from wesher.owner.views.report.matrix import Matrix

@@ -16,8 +16,8 @@ import pytest
 from dist.owner.backend import build_wheel
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
-from tests.unit.owner.report import company
-from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
+from tests.unit.owner.views.report import company
+from tests.unit.owner.views.report.reading import have_say, list_blamed, parse, read
 from wesher.common.rpc.protocol import Applicant, Guest, Member, Refusal, Route
 from wesher.common.wording.text import Name
 from wesher.owner.views.report.page import render
