@@ -1,8 +1,8 @@
 """Tell which logins lead to, or through, the host of a *suspect*: a device that the command is locking out.
 
-A thief may be waiting there, so we contact no host to learn this. We go by the user's ssh configuration and the DNS, and
-any name or address in common counts, whatever the user, port or jump host. That also catches different machines, such
-as two behind one router, which is why the user can overrule most verdicts.
+A thief may be waiting there, so we contact no host to learn this. We go by the user's ssh configuration and the DNS,
+and any name or address in common counts, whatever the user, port or jump host. That also catches different machines,
+such as two behind one router, which is why the user can overrule most verdicts.
 """
 
 from __future__ import annotations

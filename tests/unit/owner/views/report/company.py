@@ -1,4 +1,4 @@
-"""An invented company's mesh. To look at its report: python -m tests.unit.owner.views.report.company NODES >mesh.html"""
+"""An invented company's mesh. To see its report: python -m tests.unit.owner.views.report.company NODES >mesh.html"""
 
 from __future__ import annotations
 
