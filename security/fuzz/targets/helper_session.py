@@ -212,6 +212,8 @@ class Life:
 
     def _disturb(self, what: int) -> None:
         """Change something that the helper looks after, as another program on the host could."""
+        if self.mesh.is_down and not self.link.is_there:  # nobody can configure a link that has been deleted
+            return
         self.sound = False
         match what % 6:
             case 0:
