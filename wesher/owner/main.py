@@ -246,12 +246,15 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
     destination where you can become root, `local` for this computer, or NAME=DESTINATION.
     """
     is_default_file = context.get_parameter_source("path") is ParameterSource.DEFAULT
+    # When a message suggests another command, that command has to repeat these options.
     set_invocation(Invocation(cli.commands, mesh_file=None if is_default_file else path, key_file=key))
 
     key_path = _find_key_path(key)
     project = Project(path, OwnerKey(key_path))
     context.obj = project
 
+    # Beside the key are its public half, the inventory that the user has reviewed, the record of what it has signed,
+    # and the list of hosts that share a sudo password. A commit must not be able to replace any of them.
     if key:
         for suffix in ("", ".pub", ".trusted", ".signed", ".sudo"):
             project.refuse_in_repository(key_path + suffix, "keep your key, and the files next to it, somewhere else")

@@ -60,7 +60,8 @@ def list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str,
     """
     for section in old.sections:
         for kind, assertion in section.assertions:
-            # Assertions have the form of grants, so the part that no remaining one covers can be found as a gain.
+            # An assertion has the form of an access rule, so we can compare assertions as policies. What the old one
+            # "grants" beyond those that remain (`list_gains`) is the part that is no longer asserted.
             asserted = Policy.granting([assertion])
             for pattern in section.patterns:
                 remaining = Policy.granting(new.select_assertions(pattern, kind))
@@ -84,8 +85,8 @@ def list_idle_assertions(file: MeshFile) -> Iterator[str]:
 def list_refusals(file: MeshFile) -> Iterator[str]:
     """Yield an error for each node that would refuse its settings, by the check that the node itself makes.
 
-    That assumes a node on which nothing was set by hand. A pattern that matches none of the file's nodes stands for
-    those that a token admits.
+    We assume that nothing was set by hand on the node. A pattern such as `web*` is checked through the file's nodes
+    that match it. If there are none, it is checked like a node, since a token may admit machines with such names.
     """
     inventory = file.inventory
     nodes = NameIndex(pattern for pattern in file.patterns if not pattern.endswith("*"))
@@ -95,17 +96,19 @@ def list_refusals(file: MeshFile) -> Iterator[str]:
         if pattern in inventory.guests or (pattern.endswith("*") and nodes.select([pattern])):
             continue
 
-        # A file without owners or a net leaves them to the nodes.
         wanted = file.select(pattern)
+
+        # The check also needs the node's owners and overlay net. If the file names none, we use placeholders, and
+        # choose the net with the same IP version as the node's subnets.
         subnets = file.select_subnets(pattern) + list(wanted.forward_from)
         net = inventory.net or _UNKNOWN_NETS[subnets[0].version if subnets else 4]
         identity = {"owner": describe_value(inventory.owner_keys or (_UNKNOWN_OWNER,)), "overlay-net": str(net)}
         if inventory.net and pattern in inventory.addresses:
             identity["address"] = str(inventory.addresses[pattern])
 
-        key = (*identity.items(), *wanted.items())
-        if key not in checked:
-            checked.add(key)
+        all_settings = (*identity.items(), *wanted.items())
+        if all_settings not in checked:  # of several nodes with equal settings, only the first is checked
+            checked.add(all_settings)
             try:
                 check_changes(Settings().with_values(identity), wanted)
             except ValueError as error:

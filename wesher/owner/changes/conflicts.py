@@ -1,4 +1,8 @@
-"""Mistakes about guests that only show when the mesh file is compared with what the nodes report."""
+"""Mistakes about guests that only show when the mesh file is compared with what the nodes report.
+
+A hub's *guest-net* is the network in which its guests have their addresses. A `GuestHistory` holds what the nodes have
+recorded about present and past guests, and which keys and addresses have been revoked.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ def check_guests(
 ) -> Iterator[Finding]:
     """Yield a problem for each reason why the file's guests can't be applied, along with any warnings.
 
-    `chosen` compares each chosen node's guests with the file, and `changing` has those that differ.
+    A `HubChange` compares the guests that a node serves (`facts`) with those that the file gives it (`wanted`).
+    `chosen` has one for each node that the command applies to, and `changing` has only the ones that differ.
     """
     for hub in sorted({entry.via for entry in file.inventory.guests.values()}.difference(fleet.own.logins)):
         yield warning(f"you have no login for {hub}, so its guests were neither checked nor changed")
@@ -32,16 +37,18 @@ def check_guests(
     yield from map(problem, list_key_conflicts(file.inventory, fleet.facts, fleet.guest_history))
     for name, facts in fleet.facts.items():
         yield from map(problem, _list_route_conflicts(file, name, facts, fleet.guest_history))
-        yield from map(problem, _list_inheritances(file, facts, node_names, fleet.tokens))
+        yield from map(problem, _list_inherited_rights(file, facts, node_names, fleet.tokens))
 
     for change in chosen:
-        if change.wanted.net is not None and change.unlisted:
+        is_hub_in_file = change.wanted.net is not None
+        if is_hub_in_file and change.unlisted:  # guests that were added on the node by hand, and aren't in the file
             yield problem(f"{change.node} cannot serve guests from the file while it has others")
 
+    # A new guest's key and address are checked against the nodes' records, so those must be complete.
     served_keys = {guest.public_key for change in chosen for guest in change.facts.guests}
-    is_admitting = any(guest.public_key not in served_keys for change in chosen for guest in change.wanted.guests)
+    has_new_guest = any(guest.public_key not in served_keys for change in chosen for guest in change.wanted.guests)
     for name, facts in fleet.facts.items():
-        if is_admitting and facts.guests_problem:
+        if has_new_guest and facts.guests_problem:
             yield _quote(name, facts.guests_problem)
             yield problem(f"{name} cannot tell which guests it serves or has revoked, so none is admitted")
 
@@ -60,41 +67,51 @@ def _quote(node: str, text: str) -> Finding:
 def _list_taken_identities(file: MeshFile, fleet: Fleet, node_names: Collection[str]) -> Iterator[str]:
     """Yield an error for each guest that would take over the address of another guest, or the name of a node.
 
-    A node that was offline would still give an address the rights of its former holder. A guest that its hub serves
-    counts as the same if it has this name or this key, so it can get a new name or a new key, but not both at once.
+    An address is never reused, because a node that is offline would still give it the rights of its former holder.
+
+    If a hub is serving a guest at the address, and either its name or its key is the same as in the file, we take it to
+    be the same guest. So a guest can get a new name or a new key, but not both at once.
     """
+    # `fleet.guests` are the guests that the hubs serve now. It is reversed so that the first one at an address wins.
     served_by_address = {(hub, guest.address): guest for hub, guest in reversed(fleet.guests)}
     served_keys = {(hub, guest.public_key) for hub, guest in fleet.guests}
 
     for name, entry in file.inventory.guests.items():
-        holder = None
+        other_holder = None
         if served := served_by_address.get((entry.via, entry.address)):
             if served.name.raw != name and served.public_key != entry.public_key:
-                holder = served.name
-        elif former := fleet.guest_history.find_holder(entry):
-            holder = former.name
-        if holder:
-            yield f"another guest called {holder} has had {entry.address}; give {name} an address that was never used"
+                other_holder = served.name
+        elif past_guest := fleet.guest_history.find_holder(entry):
+            other_holder = past_guest.name
+        if other_holder:
+            yield (
+                f"another guest called {other_holder} has had {entry.address}; give {name} an address that was never "
+                "used"
+            )
 
-        if name in node_names and (entry.via, entry.public_key) not in served_keys:
+        is_new_guest = (entry.via, entry.public_key) not in served_keys
+        if is_new_guest and name in node_names:
             yield f"the guest {name} would take the rights of the node of that name; rename the guest"
 
 
-def _list_inheritances(
+def _list_inherited_rights(
     file: MeshFile, node: Facts, node_names: Collection[str], tokens: Collection[str]
 ) -> Iterator[str]:
-    """Yield an error for each deleted guest whose name is still in the rules of this `node`, if a node of that name
-    would then get its rights. That may be a member that the file doesn't list, or any machine that has one of the
-    `tokens`."""
+    """Yield an error for each deleted guest whose rights on `node` would pass to some node of the same name.
+
+    A name in a rule means a guest if there is one, and otherwise a node. So a rule that still names a deleted guest
+    would admit a member with that name (one of `node_names`), or a machine that joins under it with one of the
+    `tokens`, which are patterns such as `web-*`.
+    """
     before = Policy.of(node.saved_settings)
     after = file.select_policy(node.name.raw)
-    forgotten_names = before.guest_names - after.guest_names
-    if not forgotten_names:
+    deleted_guests = before.guest_names - after.guest_names
+    if not deleted_guests:
         return
 
     names_in_rules = {name for grant in after.grants for name in grant.names}
-    for name in sorted(forgotten_names & names_in_rules):
-        if file.inventory.find_node(name):
+    for name in sorted(deleted_guests & names_in_rules):
+        if file.inventory.find_node(name):  # the file lists that node, so we take the rule to be meant for it
             continue
         if name in node_names:
             heir = f"the node {name}"
@@ -109,15 +126,15 @@ def _list_inheritances(
 
 
 def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
-    """Yield an error for each hub whose guest-key, by which the devices know it, has been replaced for good, or belongs
-    to another hub now."""
+    """Yield an error for each hub that would use a guest-key that it must not: one that `guest new-key` has replaced,
+    or one that the file gives to another hub."""
     for hub, served in inventory.guest_nets.items():
         if error := find_retired_key(inventory, hub, facts, history):
             yield error
-        if served.key is None and hub in facts:  # it keeps whichever key it has
-            heir = find_heir(inventory, facts[hub])
-            if heir:
-                yield f"{hub} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {hub}"
+        if served.key is None and hub in facts:  # the file names no guest-key, so the hub keeps its present one
+            other_hub = find_heir(inventory, facts[hub])  # the hub to which the file gives that key
+            if other_hub:
+                yield f"{hub} would go on using the guest-key of {other_hub}; run: wesher-owner guest new-key {hub}"
 
 
 def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts], history: GuestHistory) -> str:
@@ -141,19 +158,28 @@ def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts]
 
 
 def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: GuestHistory) -> Iterator[str]:
-    """Yield an error if the guests' routes would replace hand-made ones on this node, or overlap its own networks."""
+    """Yield an error if the routes to the guest-nets would replace routes that were set by hand on this node, or would
+    overlap a network that the node is in.
+
+    The user doesn't write those routes. `file.select` adds them to the settings `routes` and `accept-routes`, whereas
+    `file.select_written` returns only what the user has written.
+    """
     if not file.inventory.guest_nets:
         return
 
     for setting in ROUTE_SETTINGS:
         present_routes = facts.saved_settings.list_subnets(setting)
-        wanted_routes = file.select(node).list_subnets(setting)  # with those to the guests, which nobody writes
+        wanted_routes = file.select(node).list_subnets(setting)
 
-        # A container can't tell where its settings have come from, so even one from an earlier file looks hand-made
-        # there. Nobody needs a route to a former guest-net, and counting it would block every change of a guest-net.
-        is_by_hand = not file.select_written(node).has(setting) and SETTABLE[setting].env_var not in facts.from_file
+        is_written_in_file = file.select_written(node).has(setting)
+        is_from_earlier_apply = SETTABLE[setting].env_var in facts.from_file
+        is_by_hand = not is_written_in_file and not is_from_earlier_apply
+
+        # A route to a former guest-net may be dropped. A container can't tell where its settings have come from, so
+        # there such a route looks as if it was set by hand, and would block every change of a guest-net.
         dropped_routes = [net for net in present_routes if net not in wanted_routes]
-        if wanted_routes and is_by_hand and any(not history.has_guest_in(net) for net in dropped_routes):
+        drops_needed_route = any(not history.has_guest_in(net) for net in dropped_routes)
+        if wanted_routes and is_by_hand and drops_needed_route:
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"

@@ -33,6 +33,7 @@ def show_config(project: Project, name: str) -> None:
         if inventory.guest_nets[hub].key not in (None, hub_key):
             raise CommandError(f"{hub} does not have the guest-key that is in the file; see: wesher-owner plan")
 
-        terminal.show_verbatim(*make_app_settings(file, name, "", hub_key).format().splitlines())
+        private_key = ""  # only the device has it
+        terminal.show_verbatim(*make_app_settings(file, name, private_key, hub_key).format().splitlines())
         if not verify_endpoints(session, inventory, [hub]):
             raise ProblemFound

@@ -18,7 +18,11 @@ from wesher.owner.rollout.signing import check_is_owner
 
 def change_identity(project: Project, word: str, new_name: str | None, address: Address | None, *, yes: bool) -> None:
     """Change a node's name or address, first in the mesh and then in the file. Raises CommandError if the change is
-    refused or undone."""
+    refused or undone.
+
+    `word` is the node as the user has typed it: its name, or NAME=DESTINATION to give it another login. `new_name` and
+    `address` are None unless the user has asked for a new one.
+    """
     inventory = project.read_trusted().inventory
     name, login = parse_hosts(inventory, [word]).popitem()
     if name not in inventory.nodes:
@@ -30,7 +34,9 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
         raise CommandError(str(error)) from None
     if inventory.find_node(new_name) not in (None, name):
         raise CommandError(f"the mesh file already has a node {new_name}; choose another name, or remove that node")
-    project.read_trusted(_write_identity(name, new_name, address, login))  # stop now if the file can't take the edit
+
+    # Try the edit in memory, so that we stop before changing the node if the file can't take it.
+    project.read_trusted(_make_identity_edit(name, new_name, address, login))
     if inventory.owners:
         check_is_owner(project.key, inventory)
 
@@ -45,10 +51,11 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
         change = IdentityChange(project, session, inventory, host, before, new_name, address)
         after = change.run_signed(yes=yes) if inventory.owners else change.run_unsigned()
         new_login = _choose_new_login(change, after)
+        # We record by ssh destination which hosts share a sudo password, so update that record too.
         session.passwords.follow(login.destination, new_login.destination)
 
-    project.edit(_write_identity(name, new_name, change.address, new_login))
-    if change.address:
+    project.edit(_make_identity_edit(name, new_name, change.address, new_login))
+    if change.address:  # the user has typed it, or it is in the new certificate
         terminal.show(f"{new_name} is at {change.address}, which the file now fixes.")
     else:
         terminal.show(f"{new_name} is at {after.address}.")
@@ -65,31 +72,33 @@ def _choose_new_login(change: IdentityChange, after: Identity) -> Login:
     """Return the login to use after the change. If ssh finds the node by a name or an address that the change has
     replaced, tell the user, and put the new one into the login.
 
-    We don't take a node's word for where to log in, so `after` only shows whether the node has moved.
+    `after` is the identity that the node reports now. A node must not choose where we log in, so `after` only tells us
+    whether its address has changed. The new address comes from `change`, where the user has typed or signed it.
     """
     host = change.host
     login = host.login
-    if not is_through_mesh(host, change.before):
+    if not is_through_mesh(host, change.before):  # a login from outside doesn't depend on the node's identity
         return login
 
-    old_hostname = host.configuration.get("hostname", "")
+    old_hostname = host.configuration.get("hostname", "")  # where ssh really connects, by the user's configuration
     first_label, dot, domain = old_hostname.partition(".")
     if old_hostname == str(change.before.address) and after.address != change.before.address:
-        new_hostname = str(change.address or old_hostname)  # unless the user has typed or signed one, we know none
+        new_hostname = str(change.address or old_hostname)  # keep the old address if we can't trust a new one
     elif first_label.lower() == host.name.lower() and change.new_name != host.name:
         new_hostname = change.new_name + dot + domain
     else:
         return login
     terminal.say(f"ssh no longer finds it as {old_hostname}. If your ssh configuration mentions that, change it.")
 
-    is_alias = login.host.lower() != old_hostname.lower()  # only the user can update ssh's configuration
+    # If the login is an alias from ssh's configuration, it stays the same, and the user has to update the alias.
+    is_alias = login.host.lower() != old_hostname.lower()
     if is_alias:
         return login
     before_host, _, after_host = login.destination.rpartition(login.host)
     return login._replace(destination=f"{before_host}{new_hostname}{after_host}")
 
 
-def _write_identity(name: str, new_name: str, address: Address | None, login: Login) -> Edit:
+def _make_identity_edit(name: str, new_name: str, address: Address | None, login: Login) -> Edit:
     """Return the edit that gives a node's section its new login, address and name."""
 
     def edit(editor: Editor) -> None:

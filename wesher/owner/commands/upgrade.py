@@ -30,7 +30,7 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
     release = Release.read(project, paths, inventory.publisher)
 
     with project.open_session() as session:
-        session.log_in(list_logins(inventory))  # the other nodes test their tunnels
+        session.log_in(list_logins(inventory))  # to all, because the others test their tunnels to the chosen ones
         missed = [name for name in chosen if name in session.failures]
         if missed:
             terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
@@ -38,32 +38,32 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
         plans = plan_upgrades(session, release, chosen)
         Upgrade(session, release, plans).run(chosen)
 
-        _name_the_rest(session, inventory, release.version, chosen, plans)
+        _report_not_upgraded(session, inventory, release.version, chosen, plans)
         session.require(chosen, "not all nodes were upgraded")
 
 
-def _name_the_rest(
+def _report_not_upgraded(
     session: Session, inventory: Inventory, version: str, chosen: Collection[str], plans: Mapping[str, UpgradePlan]
 ) -> None:
     """Tell the user which nodes haven't been upgraded to `version`, and why: they can't upgrade themselves, have no
     login, or weren't among the `chosen` ones."""
     nodes, _ = session.try_each(read_running, session.working)
-    if unlisted := census.list_unlisted(nodes.values(), inventory):
-        terminal.warn(census.describe_unlisted(unlisted))
+    if missing_from_file := census.list_unlisted(nodes.values(), inventory):
+        terminal.warn(census.describe_unlisted(missing_from_file))
 
     skipped = [name for name, plan in plans.items() if name in chosen and plan.is_skipped]
     if skipped:
         terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
 
-    members = census.list_others(nodes.values(), known=session.hosts)
-    outdated = [member.name for member in members if member.state != "left" and member.version != version]
+    without_login = census.list_others(nodes.values(), known=session.hosts)
+    outdated = [member.name for member in without_login if member.state != "left" and member.version != version]
     if outdated:
         terminal.show(f"These members have no login, so upgrade them on their hosts: {abbreviate_list(outdated, 20)}")
 
-    current = [name for name, plan in plans.items() if plan.is_current]
-    waiting = [name for name in session.hosts if name not in chosen and name not in current]
-    if waiting:
-        terminal.show(f"These nodes were not named, and stay as they are: {abbreviate_list(waiting, 20)}")
+    up_to_date = [name for name, plan in plans.items() if plan.is_current]
+    not_chosen = [name for name in session.hosts if name not in chosen and name not in up_to_date]
+    if not_chosen:
+        terminal.show(f"These nodes were not named, and stay as they are: {abbreviate_list(not_chosen, 20)}")
 
 
 def _is_path(word: str, inventory: Inventory) -> bool:

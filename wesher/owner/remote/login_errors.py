@@ -1,4 +1,12 @@
-"""Find the real cause of a failed login, and what to do about it."""
+"""Find the real cause of a failed login, and what to do about it.
+
+A `probe` is the outcome of our first command on a host, a script that finds out how to become root there. A host's
+`route` is its own connection, followed by those to its jump hosts. A proxy is *opaque* if it is a ProxyCommand other
+than a plain jump host, so that we can't tell where it connects.
+
+A server or an opaque proxy could fake the prompt for the user's passphrase. Their prompts are therefore turned off,
+unless the user lists the host in WESHER_OWNER_PROMPTS (`allows_prompts`).
+"""
 
 from __future__ import annotations
 
@@ -108,14 +116,14 @@ def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
 
 def _explain_ssh(host: Host, errors: str) -> str:
     """Return the likeliest cause of a failed login, with its fix, from ssh's `errors`."""
-    # If the user had to consent to this login, it may lead to or through a host that is being locked out. We restrict
-    # such a login, so our own restrictions are the likeliest cause.
+    # A login that may lead to or through a host that is being revoked needs the user's consent. We restrict such a
+    # login, as the message explains, so our own restrictions are the likeliest cause.
     if host.connection.has_consent:
         return (
             "a host that may be locked out only gets a login with a key, and all host keys from there on must be "
             f"known; if that fails, give {host.login.destination} another route in your ssh configuration"
         )
-    if explanation := _explain_hidden_prompt(host, errors):
+    if explanation := _explain_disabled_prompts(host, errors):
         return explanation
     if NO_GREETING in errors:
         return "its sshd does not answer; if it is only slow, give it a longer ConnectTimeout in your ssh configuration"
@@ -133,12 +141,12 @@ def _explain_ssh(host: Host, errors: str) -> str:
     return f"cannot log in; try again once this works: ssh {host.login.destination}"
 
 
-def _explain_hidden_prompt(host: Host, errors: str) -> str:
+def _explain_disabled_prompts(host: Host, errors: str) -> str:
     """Return the cause and the fix if the login may have failed because its prompts are turned off, or else ""."""
     if host.connection.allows_prompts:
         return ""
     fix = _suggest_allowing_prompts(host)
-    if "no answer within" in errors and host.route:
+    if "no answer within" in errors and host.route:  # our own timeout, on a login that uses ssh
         return f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {fix}"
     if has_opaque_proxy(host) and not _NO_CONNECTION.search(errors):
         return (

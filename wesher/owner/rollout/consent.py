@@ -15,11 +15,15 @@ _REGROUPED_WARNING: Final = "these are not the devices that you have added, or r
 
 @dataclass(frozen=True, slots=True)
 class Consent:
-    """Asks the user for their consent. The methods raise CommandError unless the user agrees."""
+    """Asks the user for their consent. The methods raise CommandError unless the user agrees.
+
+    `yes` is --yes. If the command names a group whose members have changed since the user last ran `trust`, `regrouped`
+    has the rows of a table that shows how. `note` says what the command does besides revoking.
+    """
 
     yes: bool
-    regrouped: Sequence[tuple[str, str, str]] = ()  # how the groups differ from those that the user has reviewed
-    note: str = ""  # what the command does besides revoking
+    regrouped: Sequence[tuple[str, str, str]] = ()
+    note: str = ""
 
     def require(
         self, question: str, *parts: terminal.Shown, warnings: Sequence[str] = (), no: str = "nothing was changed"
@@ -33,14 +37,18 @@ class Consent:
             shown.append(self.note)
         if self.regrouped:
             shown = terminal.join_paragraphs(shown, [terminal.Table(("WHAT", "REVIEWED", "NOW"), self.regrouped)])
-            warnings = [*warnings, _REGROUPED_WARNING]
+            warnings = [*warnings, _REGROUPED_WARNING]  # with any warning, `confirm` asks despite --yes
         terminal.confirm(question, *shown, warnings=warnings, is_given=self.yes, no=no)
 
     def require_for_devices(self, guests: GuestRevocation, signing: Signing | None) -> None:
-        """Show a table of the guests to revoke and of the keys in `signing`, if any, and have the user agree to it."""
+        """Show a table of the devices to revoke, and have the user agree to it.
+
+        Revoking guests takes no signature. `signing` holds the statements about nodes and tokens that the owner is
+        about to sign, and is None if this question is only about guests.
+        """
         rows: list[Sequence[object]] = []
-        for via, guest in guests.guests:
-            details = f"guest of {via}" if via else "guest"
+        for hub, guest in guests.guests:
+            details = f"guest of {hub}" if hub else "guest"
             rows.append(("revoke", guest.name, guest.address or "", details))
         if signing is not None:
             rows += [decision.row for decision in signing.decisions]

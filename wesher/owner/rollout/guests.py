@@ -42,8 +42,11 @@ def send_step(session: Session, step: steps.Step) -> list[str]:
 
 
 def record_guests(session: Session, plan: Plan) -> None:
-    """Have the nodes record the file's guests. If one fails, show its error and go on, because the others keep the same
-    record."""
+    """Have each node add the file's guests, and any revocations that it has missed, to its record of guests.
+
+    Later plans use these records to refuse a revoked key, or an address that another guest has had. If a node fails, we
+    show its error and go on, because the other nodes keep the same record.
+    """
     requests = steps.record_guests(plan).requests
 
     def send(host: Host) -> None:
@@ -58,7 +61,8 @@ def record_guests(session: Session, plan: Plan) -> None:
 class Hubs:
     """Has the hubs serve what a plan asks for, and hands them their keys.
 
-    `waiting` starts as the plan's, and grows if a key turns out to be unobtainable.
+    `waiting` maps each hub that can't get its guest-key to the reason. Such a hub is sent nothing. The plan already
+    knows of some, and `obtain_keys` may add more.
     """
 
     def __init__(self, session: Session, plan: Plan) -> None:
@@ -70,11 +74,14 @@ class Hubs:
     def obtain_keys(self, keys: GuestKeys) -> None:
         """Get the private guest-keys that hubs lack, and encrypt each for the hub that needs it. Opening our copy of
         one may take the user's passphrase. A hub whose key we can't get is added to `waiting`."""
-        for name, node_key in self._plan.recipients.items():
+        for name, node_key in self._plan.recipients.items():  # each hub that lacks a key, with its own public key
             hub = self._plan.hubs[name]
-            sources = self._plan.fleet.facts if hub.may_fetch_key else {}
             if hub.missing_key is None:
                 continue
+
+            # Unless this computer has the key, we may fetch it from another node. A key that replaces one in use must
+            # be our own copy, though, or whoever controls one commit and one node could choose it.
+            sources = self._plan.fleet.facts if hub.may_fetch_key else {}
             try:
                 self._sealed_keys[name] = seal(keys.obtain(hub.missing_key, sources), node_key)
             except CommandError as error:
@@ -85,8 +92,8 @@ class Hubs:
         self._serve("preparing for guests", steps.prepare_hubs(self._plan))
 
     def admit(self) -> None:
-        """Have the hubs serve the file's guests, and erase the keys that have moved. Raises CommandError if one of them
-        fails to serve its guests.
+        """Have the hubs serve the file's guests. Then have each former hub erase its guest-key, if the file has moved
+        that key to another node. Raises CommandError if a hub fails to serve its guests.
 
         Only this step shows the hubs' warnings, because earlier ones may be about settings that have changed since.
         """
@@ -96,7 +103,8 @@ class Hubs:
         for name, answer in answers.items():
             terminal.quote(name, answer.warnings)
 
-        # A former hub only erases its key once its heir, the node that takes over, is seen to have it.
+        # A former hub is one that the file gives no network for guests, and its heir is the node that takes over its
+        # key. The key is only erased once we have seen it on the heir's interface.
         heirs = {name: hub.heir for name, hub in plan.hubs.items() if hub.heir and hub.wanted.net is None}
         fresh_facts, _ = session.try_each(read_roots_facts, set(heirs.values()).intersection(session.working))
         erasures = {}
@@ -132,7 +140,11 @@ class Hubs:
 
 
 def finish_exits(session: Session, exits: Mapping[str, ExitChange]) -> None:
-    """Give the exit nodes their final filters. Raises CommandError if one of them fails, or has failed before."""
+    """Give the exit nodes, through which guests reach the Internet, the filters that the file asks for.
+
+    An earlier step has only closed ports in those filters, and this one opens the new ones. Raises CommandError if an
+    exit node fails, or has failed before.
+    """
     session.require(exits, "stopped")
     send_step(session, steps.finish_exits(exits))
     session.require(exits, "stopped")

@@ -1,4 +1,7 @@
-"""What stops working when devices are revoked, and which of the command's own logins depend on it."""
+"""What stops working when devices are revoked, and which of the command's own logins depend on it.
+
+A node, guest or subnet is *lost* if the mesh can no longer reach it after the revocation.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +37,17 @@ class Outage:
         """Return whether a login with this path stops working."""
         if self._is_lost(path.source) or self._is_lost_node(path.target):
             return True
+
+        # A lost subnet only matters to a login that starts in the mesh, since others don't use the mesh's gateways.
         is_from_mesh = is_in_mesh(path.source, self.inventory)
         return is_from_mesh and any(path.target in subnet for subnet in self.subnets)
 
     def protect_logins(self, paths: Mapping[str, LoginPath], cut_off: Collection[str]) -> None:
-        """Check that our logins to the nodes that stay keep working. Raises CommandError for one that wouldn't, unless
-        `cut_off` names its source."""
+        """Raise CommandError if the revocation would cut off our login to a node that stays in the mesh.
+
+        `paths` has the source and target address of our login to each node. `cut_off` are the values of --cut-off: the
+        sources, as guests' names or as addresses, whose logins the user has agreed to lose.
+        """
         lost_nodes = {node.name for node in self.nodes}
         guest_names: dict[Address, str] = {entry.address: name for name, entry in self.inventory.guests.items()}
 
@@ -64,6 +72,7 @@ class Outage:
         may have."""
         if self.inventory.net is None or address not in self.inventory.net:
             return False
+        # A node has its addresses among its `hosts`, and a token has the `ranges` in which its nodes get theirs.
         return any(str(address) in node.hosts or any(address in net for net in node.ranges) for node in self.nodes)
 
 
@@ -100,7 +109,7 @@ def warn_of_lost_subnets(
     """
     gateways = {subnet: set(names) for subnet, names in file_gateways.items()}
     for member in census.chain_members(nodes.values()):
-        if member.is_expected:
+        if member.is_expected:  # it is in the mesh, or may come back by itself
             for subnet in member.subnets:
                 gateways.setdefault(subnet, set()).add(member.name.raw)
     for name, node in nodes.items():
@@ -122,11 +131,12 @@ def warn_of_lost_relay(nodes: Mapping[str, Running], lost_nodes: Collection[str]
     There is no warning if only one node stays, or if the running `nodes` don't know whether one of the others is
     public.
     """
-    members = census.list_others(nodes.values(), known=nodes)
-    is_hidden = {member.name.raw: member.is_hidden for member in members if member.is_expected}
+    # For each node that is in the mesh or may come back: whether it is behind NAT or a firewall, or None if unknown.
+    other_members = census.list_others(nodes.values(), known=nodes)
+    is_hidden = {member.name.raw: member.is_hidden for member in other_members if member.is_expected}
     is_hidden |= {name: node.is_hidden for name, node in nodes.items()}
 
     staying = [name for name in is_hidden if not matches(lost_nodes, name)]
-    is_public_node_lost = any(is_hidden[name] is False for name in is_hidden.keys() - staying)  # None means unknown
+    is_public_node_lost = any(is_hidden[name] is False for name in is_hidden.keys() - staying)
     if is_public_node_lost and len(staying) > 1 and all(is_hidden[name] for name in staying):
         terminal.warn("this takes away the last public node, so nodes in different networks may lose their tunnels")

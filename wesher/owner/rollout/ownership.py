@@ -2,8 +2,8 @@
 
 A node shows its peers the certificate from the first of its owners that has signed one. So before an owner is removed,
 each node's list is reordered to start with those who stay, and no node drops the owner until all show such a
-certificate. Those changes are forced, because the holder of the old key could otherwise provoke `wesher set` into
-rolling back.
+certificate. Those changes are made with `wesher set --force`, because the holder of the old key could otherwise provoke
+the node into rolling them back.
 
 The mesh file may be out of date, so we change one entry of each node's own list, and never copy the file's.
 """
@@ -33,11 +33,14 @@ def add_to_nodes(session: Session, nodes: Mapping[str, Running], owner_key: byte
 
 def add_as_first_owner(session: Session, nodes: Mapping[str, Running], owner_key: bytes) -> None:
     """Put a new owner at the start of each node's list, so that the node presents that owner's certificate once it has
-    one. Nodes that have the owner already are left alone."""
+    one. Nodes that have the owner already are left alone.
+
+    A node has at most four owners, so a full list loses its last one. This is the first step in replacing all of them.
+    """
     wanted = {}
     for name, node in nodes.items():
         if owner_key not in node.owners:
-            wanted[name] = (owner_key, *node.owners[:3])  # a node has at most four owners
+            wanted[name] = (owner_key, *node.owners[:3])
     _set_owners(session, "adding the new owner", nodes, wanted, force=True)
 
 
@@ -59,14 +62,14 @@ def hand_over(session: Session, wanted: OwnersByNode) -> dict[str, Running]:
     """Give each node exactly its `wanted` owners, and return the nodes' new state.
 
     First wait until all nodes present a certificate from one of those owners, because their peers would otherwise drop
-    their tunnels along with the old owner.
+    their tunnels along with the old owner. If that takes too long, warn and go on.
     """
     signers: set[bytes] = set()
     for owners in wanted.values():
         signers.update(owners)
-    gap = stepwise.await_contact(session, wanted, signers)
-    if gap:
-        terminal.warn(f"{gap}, so their tunnel may be interrupted")
+    still_missing = stepwise.await_contact(session, wanted, signers)  # a description, or "" if all went well
+    if still_missing:
+        terminal.warn(f"{still_missing}, so their tunnel may be interrupted")
 
     nodes = stepwise.survey_all(session, wanted)
     _set_owners(session, "removing the old owner", nodes, wanted, force=True)

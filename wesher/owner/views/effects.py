@@ -1,6 +1,10 @@
 """Say in words what a change of settings opens and closes, so that the user can review it.
 
-A *gain* is access that a node grants after the change and didn't before, and a *loss* is the reverse.
+A *gain* is access that a node grants after the change and didn't before, and a *loss* is the reverse. Each has a
+`target`, which is some ports, and may have a `destination` in a subnet that the node advertises. A target without a
+destination means the node itself, along with all its subnets.
+
+A name in a rule means a guest if the node's settings have one of that name (`guest_names`), and otherwise a node.
 """
 
 from __future__ import annotations
@@ -98,19 +102,21 @@ class EffectWording:
                 yield f"  {self._describe_grant(change, grant, 'from')}"
             return
 
-        # Gains for guests, and gains in added subnets, are skipped here, because `list_effects` adds those next.
-        former_guests = before.guest_names - after.guest_names - self._inventory.guests.keys()
+        deleted_guests = before.guest_names - after.guest_names - self._inventory.guests.keys()
         for gain in change.gains:
             names = self._drop_nonexistent_nodes(gain, with_guest=before, without_guest=after)
-            # A rule that still names a removed guest would admit any node that takes the name. Unless the file lists
-            # such a node, the plan is refused for that, so we say "would".
-            vacated_names = [name for name in names if name in former_guests and not self._inventory.find_node(name)]
-            if vacated_names:
-                yield f"would open {gain.target} to any node called {', '.join(vacated_names)}"
 
-            names = [name for name in names if name not in self._inventory.guests and name not in vacated_names]
-            if names and gain.target.destination not in change.added_subnets:
-                yield f"opens {self._describe_grant(change, gain.with_names(names), 'to', since=before)}"
+            # A rule that still names a deleted guest would admit any node that takes the name. Unless the file lists
+            # such a node, the plan is refused for that, so we say "would".
+            free_names = [name for name in names if name in deleted_guests and not self._inventory.find_node(name)]
+            if free_names:
+                yield f"would open {gain.target} to any node called {', '.join(free_names)}"
+
+            # Gains for guests are left to `_describe_guests`, and gains in new subnets to `_describe_added_subnets`.
+            node_names = [name for name in names if name not in self._inventory.guests and name not in free_names]
+            if node_names and gain.target.destination not in change.added_subnets:
+                yield f"opens {self._describe_grant(change, gain.with_names(node_names), 'to', since=before)}"
+
         for loss in change.losses:
             if names := self._drop_nonexistent_nodes(loss, with_guest=after, without_guest=before):
                 yield f"no longer allows {loss.target} from {self._groups.describe(names)}"
@@ -118,15 +124,17 @@ class EffectWording:
     def _drop_nonexistent_nodes(self, grant: Grant, *, with_guest: Policy, without_guest: Policy) -> list[str]:
         """Return the names in a gain or a loss, without those of nodes that can't exist.
 
-        A name in a rule means a guest if there is one, and otherwise a node. So adding the guest `bob` formally takes
-        access from a node `bob`, and removing the guest grants it. That is only worth mentioning if there is such a
-        node, or a token could admit one. `with_guest` is the side of the change that has such guests.
+        Adding the guest `bob` formally takes access from a node called `bob`, and removing the guest grants it. That is
+        only worth mentioning if there is such a node, or a token could admit one.
+
+        `with_guest` is the node's policy in which such a name means the guest, and `without_guest` is the one in which
+        it means a node. For a gain, they are the policies before and after the change, and for a loss the reverse.
         """
-        switching_names = with_guest.guest_names - without_guest.guest_names
+        added_or_removed_guests = with_guest.guest_names - without_guest.guest_names
         names = []
         for name in grant.names:
-            only_switches = name in switching_names and with_guest.allows(FromGuest(name), grant.target)
-            if not only_switches or self._nodes.select([name]) or matches(self._tokens, name):
+            is_guests_right = name in added_or_removed_guests and with_guest.allows(FromGuest(name), grant.target)
+            if not is_guests_right or self._nodes.select([name]) or matches(self._tokens, name):
                 names.append(name)
         return names
 
@@ -182,13 +190,15 @@ class EffectWording:
     def _describe_grant(self, change: NodeChange, grant: Grant, preposition: str, since: Policy | None = None) -> str:
         """Return words such as `port 5432 to web* (web1, web2), also in 192.168.7.0/24`.
 
-        A pattern is followed by the devices that match it, apart from those that had this right in the policy `since`.
-        If nothing matches a name or a pattern, this says so, and suggests what may have been meant.
+        A pattern is followed by the nodes and guests that match it. If `since` is the node's earlier policy, we leave
+        out the ones that it already let in. If nothing matches a name or a pattern, the text says so, and suggests a
+        node or group that the user may have meant.
         """
         sources = []
         for pattern in grant.names:
             names = self._devices.select([pattern])
             if not names:
+                # Suggest neither a node that is in the rule already, nor a group that contains the unmatched name.
                 candidates = [name for name in self._inventory.nodes if name not in grant.names]
                 candidates += [group for group, members in self._inventory.groups.items() if pattern not in members]
                 sources.append(f"{pattern} (no node yet{suggest(pattern, candidates)})")

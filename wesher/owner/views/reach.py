@@ -3,6 +3,7 @@
 Rules go by names, so an approval can open ports although no setting changes: `weber-laptop` matches `web*`. The mesh
 file, and the settings that a node has saved or runs with, may all differ, and a right counts if any of them gives it.
 The names that are being admitted are the *newcomers*, and those to which a right applies are its *holders*.
+A *destination* is a node that grants rights, or a pattern such as `web-*` that stands for the nodes of a token.
 
 The user sees all this before a question, where a node must not choose any words (terminal.py). Of a node's settings, we
 therefore show only ports, subnets, and the patterns that match the name which the user has typed or are in the file.
@@ -71,8 +72,8 @@ def describe_reach(
 ) -> list[terminal.Shown]:
     """Return a table of what the other nodes open to the `newcomers`, and why.
 
-    A newcomer is a name, or the pattern of a token. `facts` must include the signed statements, and `formerly` is a
-    name that is about to leave the mesh.
+    A newcomer is a name, or the pattern of a token. `facts` must include the signed statements, from which we learn the
+    mesh's tokens. If a node is being renamed, `formerly` is its old name, which is left out of the table.
     """
     destinations = [node for node in _list_destinations(newcomers, file, facts) if node.name != formerly]
     if not any(_has_other_machine(newcomers, node.name) for node in destinations):
@@ -95,7 +96,7 @@ def _make_table(destinations: Sequence[Destination], newcomers: Sequence[str], f
     """Return the newcomers' rights. Destinations that grant the same right for the same reason share a row."""
     labels_by_line: dict[tuple[str, str], list[str]] = {}
     for destination in destinations:
-        for line in _list_lines(destination, newcomers, file):
+        for line in _describe_rights(destination, newcomers, file):
             labels_by_line.setdefault(line, []).append(destination.label)
 
     max_names = len(file.inventory.nodes) + _MAX_UNLISTED_NAMES
@@ -112,8 +113,11 @@ def _has_other_machine(newcomers: Sequence[str], destination: str) -> bool:
 
 
 def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[str, Facts]) -> list[Destination]:
-    """Return everything that a newcomer might reach: the file's nodes, the tokens, the file's sections for some of a
-    token's nodes, and the other members that the nodes report."""
+    """Return every destination that might grant a newcomer something.
+
+    Those are the file's nodes, the patterns of the tokens, each section of the file that applies to only some of a
+    token's nodes (such as `web-eu*` under the token `web-*`), and the other members that the nodes report.
+    """
     inventory = file.inventory
     nodes = census.list_running(facts).values()
     # These are the members for which we have no `facts`, only what the nodes report about them.
@@ -142,14 +146,14 @@ def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[
     return destinations
 
 
-def _list_lines(destination: Destination, newcomers: Sequence[str], file: MeshFile) -> list[tuple[str, str]]:
+def _describe_rights(destination: Destination, newcomers: Sequence[str], file: MeshFile) -> list[tuple[str, str]]:
     """Return the cells EFFECT and REASON for each right that a newcomer has at the destination, without repetitions."""
     lines = []
     for row in _list_rows(destination, file):
         pattern = row.right.pattern or "*"
         holders = [newcomer for newcomer in newcomers if overlaps([pattern], newcomer)]
-        # Skip a right that a new node only grants to itself. If there are other holders, it stays in their list, so
-        # that the text is the same for every destination, and they can share a row.
+        # A newcomer can be a destination too, and we skip a right that it only grants to itself. If the right has other
+        # holders, we list the destination among them, so that all destinations get the same text and can share a row.
         if _has_other_machine(holders, destination.name):
             lines.append((_describe_effect(row.right, holders), _describe_reason(row, holders)))
     return list(dict.fromkeys(lines))
@@ -190,16 +194,18 @@ def _read_rights(settings: Settings, advertised: Sequence[Network], inventory: I
     policy = Policy.of(settings)
     subnets = tuple(drop_guest_nets(dict.fromkeys((*policy.subnets, *advertised)), inventory))
 
+    # Each right maps to all the names in the rule that grants it. A pattern of None means any name.
     rights: Rights = {}
-    if not policy.is_filtering:
+    if not policy.is_filtering:  # every port is open, which is what an empty Target stands for
         rights[Right(None, str(Target()), subnets)] = ()
     else:
         for grant in policy.node_grants:
+            # A rule without a destination also opens its ports in the subnets that the node advertises.
             covered_subnets = () if grant.target.destination else subnets
             for pattern in grant.names:
                 rights[Right(pattern, str(grant.target), covered_subnets)] = grant.names
 
-    for route in policy.accepted:
+    for route in policy.accepted:  # the setting `accept-routes`, which may name the gateways of each subnet
         if not route.gateways:
             rights[Right(None, str(route.network), is_gateway=True)] = ()
         for gateway in route.gateways:
@@ -250,7 +256,8 @@ def _describe_reason(row: Row, holders: Sequence[str]) -> str:
 def _describe_match(row: Row, pattern: str, holders: Sequence[str]) -> str:
     """Return words such as `matches web* (@servers) in allow`."""
     if _is_narrower(row.right, holders) and not row.is_in_file:
-        pattern = "a narrower pattern"  # the node has chosen its text, so that must not be shown
+        # The user has neither typed this pattern nor written it in the file. It is a node's text, so we can't show it.
+        pattern = "a narrower pattern"
     if row.groups:
         pattern += f" ({', '.join(row.groups)})"
     setting = "accept-routes" if row.right.is_gateway else "allow"
