@@ -37,19 +37,23 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
     if present.is_invalid("allow"):  # the node then still runs with its earlier rules
         present = present.with_values({"allow": node.settings_in_force.get_explicit("allow")})
 
-    with_our_guests = guard.keep_guests(node, wanted)
-    changes = narrow(present, with_our_guests)
+    # If one of our logins comes from a guest that `wanted` drops, keep that guest, or we would lock ourselves out.
+    # The node then `stays_open`, because it still allows more than is wanted.
+    wanted_with_our_guests = guard.keep_guests(node, wanted)
+    changes = narrow(present, wanted_with_our_guests)
     narrowed = present | changes
     return Closure(
         change=NodeChange.of(present, list_changes(present, changes)),
-        stays_open=leaves_open(narrowed, wanted) or with_our_guests != wanted,
+        stays_open=leaves_open(narrowed, wanted) or wanted_with_our_guests != wanted,
         lockout=guard.find_lockout(node, narrowed, node.guests) if changes else None,
     )
 
 
 def leave_out_guests(settings: Settings, names: Collection[str], addresses: Collection[Address]) -> Settings:
-    """Return a node's settings without the guests that have these names or addresses. If a guests' network is then
-    empty, the route to it goes too."""
+    """Return a node's settings without the guests that have these names or addresses.
+
+    A node accepts a route to each network that has guests. If a network loses its last guest, that route goes too.
+    """
     remaining = tuple(guest for guest in settings.guests if guest.name not in names and guest.address not in addresses)
 
     accepted = []

@@ -47,8 +47,9 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
 
     project.read_trusted(write_node)  # a file that can't be edited stops us before we sign
 
-    # The fingerprint depends on where the node is now, which is the default for its name unless the user has typed an
-    # address. The file may fix another one.
+    # Two addresses matter. The fingerprint covers the node's present one, which is derived from its name unless the
+    # user has typed an address. The certificate gets the same one, unless the file assigns the node another.
+    # The node moves by itself to an address that derives from its name, but any other must be set there by hand.
     net = require_net(inventory)
     present_address = address or derive(net, name.encode(), attempt=0)
     approved_address = address or inventory.addresses.get(name.lower(), present_address)
@@ -58,14 +59,17 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
     with project.open_session() as session:
         facts = survey_mesh(session, inventory)
         signing = Signing.open(project.key, inventory, census.list_running(facts))
-        excuse_future_nodes(session, signing.nodes)
+        excuse_future_nodes(session, signing.nodes)  # it's no error if we can't log in to a machine that hasn't joined
         public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, present_address)
 
+        # If another node has the address, suggest a command with a free one. If the file has assigned the address,
+        # `signing.approve` reports the conflict instead.
         holder = signing.ledger.list_taken_addresses(name).get(approved_address)
         if holder and not is_moving:
             proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
             arguments = shlex.join([name, proof_for_any_address, str(signing.choose_address(name))])
             raise CommandError(f"{approved_address} belongs to {Name(holder)}; run: wesher-owner approve {arguments}")
+        # `countersign` has the user sign even if another owner has approved this node already.
         signing.approve(name, public_key, gossip_key, approved_address, countersign=True)
 
         preparations = _describe_preparations(file, name, None if finds_address_itself else approved_address)

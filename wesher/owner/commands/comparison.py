@@ -21,43 +21,46 @@ def compare_files(project: Project, old_path: str, *, as_json: bool) -> None:
     Raises ProblemFound if they differ. Raises CommandError if they can't be compared, or a node would refuse the file.
     """
     new = project.read()
-    old = replace(project, path=old_path).read(check_assertions=False)  # the new file may be meant to fix one
+    old = replace(project, path=old_path).read(check_assertions=False)  # the new file may fix a failing assertion
+    # Refuse a new file with an assertion that matches no node, or with settings that a node would reject.
     if mistake := next(list_idle_assertions(new), None):
         raise CommandError(mistake)
     if refusal := next(list_refusals(new), None):
         raise CommandError(f"{project.path}: {refusal}")
-    for doubt in dict.fromkeys((*new.list_doubts(()), *describe_missing_routes(new))):
-        terminal.warn(doubt)
+    likely_mistakes = [*new.list_doubts(names=()), *describe_missing_routes(new)]
+    for warning in dict.fromkeys(likely_mistakes):
+        terminal.warn(warning)
 
+    # `node_changes` has the changes to each node's settings. Other edits become rows in `differences`.
     names = list(new.inventory.nodes)
-    changes = compare_nodes(old, new)
+    node_changes = compare_nodes(old, new)
     differences = [*view.compare_resets(old, new), *view.compare_guest_routes(old, new), *view.compare_public(old, new)]
-    # These rows come last. They have details that matter less, such as the public key of each new guest.
+    # The inventory's logins, owners, guests and groups come later, since details such as a guest's key matter less.
     for row in (*list_untrusted(old.inventory, new.inventory), *list_regrouped(old.inventory, new.inventory)):
         differences.append(view.Difference(*row))
     differences += view.compare_addresses(old, new)
 
     deleted_assertions = []
-    for nodes, kind, lost in dict.fromkeys(list_deleted_assertions(old, new)):
-        deleted_assertions.append((nodes, f"{kind}: {lost.target} from {', '.join(lost.names)}"))
+    for nodes, kind, access in dict.fromkeys(list_deleted_assertions(old, new)):
+        deleted_assertions.append((nodes, f"{kind}: {access.target} from {', '.join(access.names)}"))
 
     if as_json:
         wording = EffectWording(new, names)
         result = {
-            "nodes": [{"name": name, **wording.to_json(change)} for name, change in changes.items()],
+            "nodes": [{"name": name, **wording.to_json(change)} for name, change in node_changes.items()],
             "inventory": [difference._asdict() for difference in differences],
             "deleted_assertions": [{"nodes": nodes, "text": text} for nodes, text in deleted_assertions],
         }
         terminal.show_json(result)
     else:
         paragraphs = terminal.join_paragraphs(
-            describe_effects(changes, new, names),
+            describe_effects(node_changes, new, names),
             [terminal.Table(("NODES", "DELETED ASSERTION"), deleted_assertions)],
             [terminal.Table(("WHAT", "NOW", "NEW"), differences)],
-            describe_settings(changes, new.inventory),
+            describe_settings(node_changes, new.inventory),
         )
         terminal.show(*paragraphs)
 
-    if differences or changes or deleted_assertions:
+    if differences or node_changes or deleted_assertions:
         raise ProblemFound
     terminal.say(f"{project.path} is valid, its assertions hold, and it changes nothing from {old_path}.")

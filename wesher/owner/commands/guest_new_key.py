@@ -1,4 +1,7 @@
-"""`guest new-key`: replace the key by which the devices know a serving node, and retire the old one for good.
+"""`guest new-key`: replace the key by which the guests' devices know their hub, and retire the old one for good.
+
+A hub is also called a *serving node*. To *retire* a key is to have this computer and the nodes record it as revoked, so
+that an old version of the mesh file can't bring it back.
 
 The key is made on this computer, so the node may be down or revoked. It is saved before anything else changes, so
 `apply` can finish a run that was interrupted.
@@ -37,12 +40,12 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
     before = project.read_trusted()
     node = _find_serving_node(before.inventory, word)
     check_is_owner(project.key, before.inventory)
-    copies = KeyCopies(project.key, require_net(before.inventory))
+    copies = KeyCopies(project.key, require_net(before.inventory))  # this computer's backups of the guest-keys
 
     new_key = secrets.token_bytes(32)
     public_key = derive_public_key(new_key)
     edit = partial(Editor.set_value, name=node, key="guest-key", value=encode_key(public_key))
-    file = project.read_trusted(edit)
+    file = project.read_trusted(edit)  # the edit is only made in memory so far
     guests = list(file.inventory.list_guests_of(node))
     devices = abbreviate_list(guests, 50)
 
@@ -51,8 +54,8 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         rollout = Rollout.prepare(
             project, session, file, select_affected(file.inventory, lambda name: name == node), scope
         )
-        rollout.keys.hold(new_key)
-        if node in rollout.plan.lockouts:
+        rollout.keys.hold(new_key)  # for the rollout to send to the hub
+        if node in rollout.plan.lockouts:  # one of our own logins depends on a guest that the new key would cut off
             raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
         is_reached = node in rollout.plan.hubs  # a hub only gets a change if it has answered
 
@@ -64,12 +67,13 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         if devices:
             terminal.say(f"These devices cannot connect until they have been edited: {devices}")
 
-        opened_nodes = []
+        opened_nodes = []  # those whose filtering the plan turns off
         if is_reached:
             opened_nodes = rollout.confirm(may_open=(), yes=yes)
         else:
             terminal.confirm(f"Replace the guest-key of {node}?", is_given=yes, no="nothing was changed")
 
+        # Save the new key first, so that `apply` can finish the rest if we are interrupted.
         with noting("Nothing was changed."):
             copies.save(new_key)
         with uninterrupted():
@@ -101,16 +105,19 @@ def _find_serving_node(inventory: Inventory, word: str) -> str:
 
 
 def _list_old_keys(inventory: Inventory, node: str, facts: Mapping[str, Facts]) -> list[bytes]:
-    """Return the public keys to retire: the node's guest-key in the file, and the one that it says it has, unless the
-    file gives that one to any node or guest."""
+    """Return the public keys to retire: the node's guest-key in the file, and the key that the node says it uses.
+
+    The node could lie to get somebody else's key retired, so its word is ignored if the file gives that key to any hub
+    or guest.
+    """
     keys = []
     file_key = inventory.guest_nets[node].key
     if file_key:
         keys.append(file_key)
 
     interface = facts[node].guest_interface if node in facts else None
-    taken = inventory.serving_keys | {entry.public_key for entry in inventory.guests.values()}
-    if interface is not None and interface.public_key not in taken:
+    keys_in_file = inventory.serving_keys | {entry.public_key for entry in inventory.guests.values()}
+    if interface is not None and interface.public_key not in keys_in_file:
         keys.append(interface.public_key)
     return keys
 
@@ -122,7 +129,7 @@ def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> N
         copies.discard(old_key)
 
     request = RetireGuests(keys=tuple(old_keys))
-    nodes = [name for name, facts in rollout.facts.items() if not facts.is_container]
+    nodes = [name for name, facts in rollout.facts.items() if not facts.is_container]  # containers keep no such record
     recorded, failures = rollout.session.try_each(lambda host: host.ask(request, Done), nodes)
     for name, error in failures.items():
         terminal.quote(name, error.lines)
@@ -130,7 +137,7 @@ def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> N
     # Go by the file's logins, because `rollout.facts` lacks the nodes that haven't answered.
     missed = []
     for name, login in list_logins(rollout.plan.file.inventory).items():
-        is_container = bool(login.wrapper)
+        is_container = bool(login.wrapper)  # a command such as `docker exec`
         if not is_container and name not in recorded:
             missed.append(name)
     if missed:

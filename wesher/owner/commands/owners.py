@@ -1,4 +1,8 @@
-"""`owners`: add a colleague's key, remove one, or replace them all after a loss or a theft."""
+"""`owners`: add a colleague's key, remove one, or replace them all after a loss or a theft.
+
+Each node has its own list of owners, which we can only change by logging in to it. Throughout this module, `nodes` are
+the nodes that we have logged in to, each with what its running wesher has reported.
+"""
 
 from __future__ import annotations
 
@@ -58,10 +62,10 @@ def list_owners(project: Project) -> None:
 # --- Steps that the commands share
 
 
-def _list_out_of_reach(nodes: Mapping[str, Running], inventory: Inventory) -> list[str]:
+def _list_unchangeable(nodes: Mapping[str, Running], inventory: Inventory) -> list[str]:
     """Return the nodes in the mesh or in the file whose owners we can't change, because they aren't among `nodes`."""
     members = census.list_others(nodes.values(), known=nodes)
-    names = {str(member.name) for member in members if not member.is_go}
+    names = {str(member.name) for member in members if not member.is_go}  # the Go wesher has no owners
     names.update(inventory.nodes)
     return sorted(names.difference(nodes))
 
@@ -90,7 +94,7 @@ def _report_remaining_work(nodes: Mapping[str, Running], inventory: Inventory, c
     quote_unsigned(nodes)
 
     logins = list_logins(inventory)
-    without_login = [name for name in _list_out_of_reach(nodes, inventory) if name not in logins]
+    without_login = [name for name in _list_unchangeable(nodes, inventory) if name not in logins]
     if without_login:
         terminal.show(f"To finish this on {abbreviate_list(without_login)}, run there: sudo wesher set {change}")
         terminal.show("`wesher-owner plan` shows which of them still need it.")
@@ -123,9 +127,9 @@ def add_owner(project: Project, word: str, *, yes: bool) -> None:
             raise CommandError(f"{abbreviate_list(ownerless)} runs without an owner; first run: wesher-owner init")
 
         lines = [f"{new_owner} will be able to approve and revoke any node."]
-        if out_of_reach := _list_out_of_reach(nodes, inventory):
+        if unchangeable := _list_unchangeable(nodes, inventory):
             lines += [
-                f"These members cannot be updated: {', '.join(out_of_reach)}",
+                f"These members cannot be updated: {', '.join(unchangeable)}",
                 "They keep their tunnels, but ignore the nodes that the new owner approves, and the revocations.",
             ]
         terminal.confirm("Add this owner?", *lines, is_given=yes, no="nothing was changed")
@@ -160,8 +164,10 @@ def _read_key(project: Project, word: str) -> OwnerEntry:
 def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> None:
     """Remove an owner, the leaver, from the nodes and the file, after signing again what only they have signed.
 
-    They may be gone from the file already, but not from every node. Raises CommandError if the user declines, or if a
-    node with a login can't be changed.
+    `word` is the leaver's name or fingerprint. They may be gone from the file already, but not from every node. If
+    members may lose their tunnels, --yes isn't enough, and the user must also pass --cut-off.
+
+    Raises CommandError if the user declines, or if a node with a login can't be changed.
     """
     inventory = project.read_trusted().inventory
     check_is_owner(project.key, inventory)
@@ -222,7 +228,9 @@ def _find_owner(owners: Sequence[OwnerEntry], word: str) -> OwnerEntry:
 def _describe_lapsing_approvals(
     signing: Signing, lapsing: Sequence[Certificate], leavers_statements: Statements
 ) -> Iterator[str]:
-    """Yield the lines about the certificates and tokens that stop working with the leaver's removal.
+    """Yield the lines about the certificates and tokens that stop working when an owner, the leaver, is removed.
+
+    `lapsing` are the leaver's certificates that we don't sign again, because no login confirms their keys.
 
     Fingerprints are left out on purpose. The leaver may have approved a machine of their own under a node's name. If we
     showed its fingerprint, the user might paste that into `approve`, and so keep the leaver's machine in the mesh.
@@ -244,10 +252,11 @@ def _describe_unreachable_members(
 ) -> Iterator[str]:
     """Yield the warnings about the members that we haven't logged in to, and whose owners we therefore can't change.
     They keep trusting the `leaver`, the owner who is being removed, and may lose their tunnels."""
-    missed = _list_out_of_reach(nodes, inventory)
+    missed = _list_unchangeable(nodes, inventory)
     if missed:
         yield f"These members cannot be updated, and keep obeying the removed key if they have it: {', '.join(missed)}"
 
+    # Members that a token has admitted are left to `_describe_lapsing_approvals`, which warns about the tokens.
     members = census.list_others(nodes.values(), known=nodes)
     at_risk = [str(member.name) for member in members if member.signer == leaver.key and not member.token]
     if at_risk:
@@ -267,6 +276,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
 
     with project.open_session() as session:
         excluded = inventory.nodes.keys() - chosen.keys()
+        # A thief may be waiting on an `excluded` node, so don't connect to or through its host.
         session.avoid(list_suspects(inventory, project.key.read_record(net), excluded))
         session.log_in(chosen)
         # `log_in` has skipped the logins that may lead to or through an `excluded` node. Let the user allow them.
@@ -276,7 +286,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
 
         # Add the new owner next to the old ones, sign everything again with its key, and only then drop the old ones.
         new_key = project.key.successor
-        new_owner = _make_successor(new_key)
+        new_owner = _create_new_owner_key(new_key)
         former_statements = Statements(pool_statements(nodes.values(), inventory.owner_keys, net))
         with (
             noting(_describe_lockout(new_owner)),
@@ -290,7 +300,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
 
             wanted_owners = dict.fromkeys(nodes, (new_owner.key,))
             handed_over = hand_over(session, wanted_owners)
-            stepwise.check_closed(handed_over)
+            stepwise.check_closed(handed_over)  # no node may admit everyone who has the cluster key
 
         _save_replacement(project, new_key, new_owner, locked_out=inventory.nodes.keys() - nodes.keys())
         terminal.show(
@@ -300,25 +310,27 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
             f"    sudo wesher set --force owner={describe_value((new_owner.key,))}",
         )
 
-        # The new owner key doesn't open the copies of the guest-keys, so take fresh ones.
+        # This computer's backups of the hubs' guest-keys only open with the old owner key, so fetch the keys again.
         inventory = project.trust_file.read()
         hub_facts, _ = session.try_each(read_roots_facts, [name for name in inventory.guest_nets if name in nodes])
         GuestKeys(session, KeyCopies.find(project.key, inventory)).keep_copies(inventory, hub_facts)
         terminal.show(*recommend_new_key(inventory, inventory.guest_nets, "Whoever has the old owner key"))
+
+        # Last, check that the nodes see each other as approved by the new owner.
         stepwise.require_contact(session, nodes, [new_owner.key])
 
 
 def _confirm_replacement(nodes: Mapping[str, Running], inventory: Inventory, *, yes: bool) -> None:
     """Ask whether to keep only these nodes, and lock out the others. Raises CommandError if the user declines."""
     lines = [f"A new key will become the only owner of: {', '.join(nodes)}", "All tokens will stop working."]
-    locked_out = _list_out_of_reach(nodes, inventory)
+    locked_out = _list_unchangeable(nodes, inventory)
     if locked_out:
         lines.append(f"These nodes will be locked out until you add them again: {', '.join(locked_out)}")
 
     warnings = []
-    gap = census.find_gap(nodes)
-    if gap:
-        warnings.append(f"{gap}. Either they have lost contact, or they belong to different meshes.")
+    lost_contact = census.find_gap(nodes)  # such as "web1 cannot see db1"
+    if lost_contact:
+        warnings.append(f"{lost_contact}. Either they have lost contact, or they belong to different meshes.")
     warnings += _list_unsigned_warnings(nodes)
     terminal.confirm("Replace the owner?", *lines, warnings=warnings, is_given=yes, no="nothing was changed")
 
@@ -353,17 +365,17 @@ def _check_replaceable(project: Project, session: Session, names: Collection[str
         for name, node in nodes.items():
             if not node.owners:
                 raise CommandError(f"{name} has no owner to replace; run: wesher-owner init")
-        stepwise.check_closed(nodes)
+        stepwise.check_closed(nodes)  # no node may admit everyone who has the cluster key
     except CommandError as error:
         reason = "replace cannot continue; the reason follows. If an attacker is interfering, a new key locks them out."
         if terminal.has_terminal() and terminal.ask("Create a new key anyway?", reason):
-            new_owner = _make_successor(project.key.successor)
+            new_owner = _create_new_owner_key(project.key.successor)
             error.add_note(_describe_lockout(new_owner))
         raise
     return nodes
 
 
-def _make_successor(key: OwnerKey) -> OwnerEntry:
+def _create_new_owner_key(key: OwnerKey) -> OwnerEntry:
     """Create the new owner key, and return its public half. If it exists already, raise CommandError unless the user
     vouches for it."""
     if key.exists:

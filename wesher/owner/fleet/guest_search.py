@@ -1,7 +1,12 @@
 """Find the guests that a revocation is about, in the mesh file and in what the nodes serve or remember.
 
-Any node may lie, so its word about a guest only counts for others if the guest's address lies in that node's own
-guest-net. Otherwise a node could have any key revoked.
+We know of guests from three sources: the file, the guests that each node reports that it serves now, and the nodes'
+*history*, in which they record every guest that the file has had. To *retire* a guest's key or address is to record it
+as revoked for good.
+
+Any node may lie, and could try to get somebody else's key revoked by reporting it as a guest's. So a report is only
+*credible* if the guest's address lies in the reporting node's own guest-net, the network that the file gives it for
+its guests.
 """
 
 from __future__ import annotations
@@ -21,15 +26,17 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
     """Return the guests that match the patterns, each with the node that serves it or last did, or "" if unknown.
 
     Besides the file's guests, this finds those that only the nodes know: guests that were added by hand, or by a
-    colleague whose commit we lack, or that are cut off. Guests that are revoked already are only returned if there are
-    no others, as when the command is repeated.
+    colleague whose commit we lack, or that are cut off.
+
+    Guests whose revocation is finished are left out. But if that goes for all matching guests, as when the command is
+    repeated, they are all returned.
     """
     in_file = [ServedGuest(entry.via, to_guest(name, entry)) for name, entry in inventory.guests.items()]
-    current = [*_list_served(facts), *in_file]
+    current = [*_list_reported(facts), *in_file]
 
     # A later entry for the same device replaces an earlier one, so the file overrides what a node says.
     by_device: dict[object, ServedGuest] = {}
-    for served in (*_list_former(inventory, facts, patterns), *current):
+    for served in (*_search_history(inventory, facts, patterns), *current):
         if matches(patterns, served.guest.name.raw):
             by_device[served.via, served.guest.public_key, served.guest.address] = served
     guests = sorted(by_device.values(), key=lambda served: served.guest.name)
@@ -46,67 +53,75 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
 
 def describe_renamed(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[str]:
     """Return a warning for each guest that once matched the patterns, and is spared because it has another name now."""
-    present_names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
+    current_names = {guest.public_key: guest.name for guest in _list_credible(inventory, facts)}
     warnings = []
     for known in GuestHistory.pool(facts).known:
-        name = present_names.get(known.public_key, known.name)
+        name = current_names.get(known.public_key, known.name)
         if matches(patterns, known.name.raw) and not matches(patterns, name.raw):
             warnings.append(f"a device that was called {known.name} is now {name}, and KEEPS its access")
     return list(dict.fromkeys(warnings))
 
 
 def make_retirement(inventory: Inventory, facts: Mapping[str, Facts], guests: Collection[ServedGuest]) -> RetireGuests:
-    """Return the request with which every node records the keys and addresses of these `guests` as revoked."""
+    """Return the request with which every node records the keys and addresses of these `guests` as revoked.
+
+    A key from a report that isn't credible is only included if the history has it too. An address is only included if
+    it lies in the guest-net of the guest's node.
+    """
     names = {served.guest.name.raw for served in guests}
-    hearsay = {served for served in _list_served(facts) if not _is_in_own_net(served, inventory)}
-    remembered_keys = {guest.public_key for _, guest in _list_former(inventory, facts, names)}
+    doubtful_reports = {served for served in _list_reported(facts) if not _is_in_own_net(served, inventory)}
+    keys_in_history = {guest.public_key for _, guest in _search_history(inventory, facts, names)}
 
     keys = set()
     addresses = set()
     for served in guests:
         guest = served.guest
-        is_credible = served not in hearsay or guest.public_key in remembered_keys
-        if guest.public_key and is_credible:
+        is_unconfirmed = served in doubtful_reports and guest.public_key not in keys_in_history
+        if guest.public_key and not is_unconfirmed:
             keys.add(guest.public_key)
         if guest.address and _is_in_own_net(served, inventory):
             addresses.add(guest.address)
 
-    # A former guest's address may now be that of one who stays.
-    for guest in _list_present(inventory, facts):
-        is_staying = guest.name.raw not in names and guest.public_key not in keys
-        if guest.address and is_staying:
+    # The address of a former guest may have been given to another guest since. Spare it, unless that is revoked too.
+    for guest in _list_credible(inventory, facts):
+        keeps_access = guest.name.raw not in names and guest.public_key not in keys
+        if guest.address and keeps_access:
             addresses.discard(guest.address)
     return RetireGuests(keys=tuple(sorted(keys)), addresses=tuple(addresses))
 
 
-def _list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
-    """Return the guests that the nodes say they serve. A hostile one must not keep us busy with more than it could."""
+def _list_reported(facts: Mapping[str, Facts]) -> list[ServedGuest]:
+    """Return the guests that the nodes say they serve, whether or not that is credible.
+
+    No node can serve more than MAX_GUESTS, so we ignore the rest of a longer list, which would only keep us busy.
+    """
     served = []
     for node, report in facts.items():
         served += [ServedGuest(node, guest) for guest in report.guests[:MAX_GUESTS]]
     return served
 
 
-def _list_present(inventory: Inventory, facts: Mapping[str, Facts]) -> list[Guest]:
-    """Return the file's guests, and those that its serving nodes report in their own networks."""
+def _list_credible(inventory: Inventory, facts: Mapping[str, Facts]) -> list[Guest]:
+    """Return the guests that exist now: those in the file, and those in the nodes' credible reports."""
     guests = [to_guest(name, entry) for name, entry in inventory.guests.items()]
-    return guests + [served.guest for served in _list_served(facts) if _is_in_own_net(served, inventory)]
+    return guests + [served.guest for served in _list_reported(facts) if _is_in_own_net(served, inventory)]
 
 
-def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
+def _search_history(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
     """Return the guests in the nodes' history that match the patterns, each with its serving node, or "" if unknown.
 
-    If a guest has been renamed, both its recorded name and its present name must match.
+    A device that is still a guest under another name is left out, unless its current name matches the patterns too.
     """
-    present_names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
-    served_keys = {guest.public_key for _, guest in _list_served(facts)}
+    current_names = {guest.public_key: guest.name for guest in _list_credible(inventory, facts)}
+    reported_keys = {guest.public_key for _, guest in _list_reported(facts)}
 
-    # A colleague may have set up a hub that the file lacks, which then advertises its guests' network.
-    hubs: dict[Network, str] = {served.net: via for via, served in inventory.guest_nets.items()}
+    # The history doesn't name a guest's hub, so we go by the network that has its address. Besides the file's
+    # guest-nets, try the advertised subnets, because a colleague may have set up a hub that the file lacks.
+    hub_by_network: dict[Network, str] = {guest_net.net: hub for hub, guest_net in inventory.guest_nets.items()}
     for member in census.chain_members(census.list_running(facts).values()):
         if member.state != "revoked":
             for subnet in member.subnets:
-                hubs.setdefault(subnet, str(member.name))
+                hub_by_network.setdefault(subnet, str(member.name))
 
     former = []
     for known in GuestHistory.pool(facts).known:
@@ -116,15 +131,15 @@ def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Col
             continue
         if not matches(patterns, known.name.raw):
             continue
-        present_name = present_names.get(known.public_key, known.name)
-        if not matches(patterns, present_name.raw):
+        current_name = current_names.get(known.public_key, known.name)
+        if not matches(patterns, current_name.raw):
             continue
 
-        via = next((hub for net, hub in hubs.items() if known.address in net), "")
+        via = next((hub for net, hub in hub_by_network.items() if known.address in net), "")
         is_hub_unknown = not via
-        if is_hub_unknown and known.public_key in served_keys:
-            continue  # `_list_served` has a better entry for this guest, which names its serving node
-        guest = Guest(name=present_name, reach=(), address=known.address, public_key=known.public_key)
+        if is_hub_unknown and known.public_key in reported_keys:
+            continue  # `_list_reported` has a better entry for this guest, which names its serving node
+        guest = Guest(name=current_name, reach=(), address=known.address, public_key=known.public_key)
         former.append(ServedGuest(via, guest))
     return former
 

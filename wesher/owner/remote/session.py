@@ -2,6 +2,12 @@
 
 A host that fails is *set aside*: its error goes into `Session.failures`, later steps skip it, and the error is shown
 when the session ends. That way, it doesn't hold up the others.
+
+A *suspect* is a device that the command is locking out, such as a stolen laptop, where a thief may be waiting. If a
+node's login may lead to or through a suspect's host, the session has an *objection* to that login. The node is then
+*left out*, which means that it is set aside without an attempt to log in.
+
+To *probe* a host is to try to log in, and to find out how to become root there.
 """
 
 from __future__ import annotations
@@ -109,15 +115,16 @@ class Session:
         A wrong password raises CommandError, because a typo would otherwise leave the mesh half changed. It doesn't if
         `any_will_do`, which means that the command only needs some of the nodes.
         """
+        # The watchlist holds the suspects. A node that is a suspect itself doesn't even become part of the session.
         names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
-        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")  # only these servers may show prompts
+        may_prompt = os.environ.get(PROMPTS_VARIABLE, "").split(",")  # the servers whose prompts the user has allowed
         for name in names:
             login = logins[name]
             connection = Connection(
                 Target(login.destination),
                 self.directory,
                 self.jump_hosts,
-                allows_prompts=name in prompting or login.destination in prompting,
+                allows_prompts=name in may_prompt or login.destination in may_prompt,
                 is_suspect=self._watchlist.is_suspect,
             )
             self.hosts[name] = Host(name, login, connection)
@@ -146,7 +153,7 @@ class Session:
             del self._objections[name]
             del self.failures[name]
             for hop in self.hosts[name].route:
-                hop.has_consent = True
+                hop.has_consent = True  # a connection that may touch a suspect's host won't open without this
         self._log_in_as_root(list(objections), any_will_do=any_will_do)
         return [name for name in objections if name not in self.failures]
 
@@ -165,9 +172,10 @@ class Session:
         return terminal.ask("Connect anyway?", terminal.Table(("NODE", "LEFT OUT BECAUSE"), rows), *warnings)
 
     def _leave_out(self, host: Host, objection: Objection) -> None:
-        """Set a host aside without logging in, because its login may touch a device that is being locked out.
+        """Set a host aside without logging in, because its login may lead to or through a suspect's host.
 
-        If it may be that device's own host, it also stops sharing a sudo password with any other.
+        Hosts normally share the sudo passwords that the user has typed. If this login may end at the suspect's host
+        itself, we exclude it from that, so that a thief gets no other host's password if the user connects anyway.
         """
         self._objections[host.name] = objection
         self.failures[host.name] = LeftOut(
@@ -178,19 +186,25 @@ class Session:
             self.passwords.stop_sharing(host.login.destination)
 
     def _log_in_as_root(self, names: Sequence[str], *, any_will_do: bool) -> None:
-        """Log in to these hosts, and set each up to run commands as root, with a sudo password if necessary."""
+        """Log in to these hosts, and set each up to run commands as root, with a sudo password if necessary.
+
+        A host that fails is set aside. A wrong password also raises CommandError, because a typo would otherwise leave
+        the mesh half changed, unless the command only needs some of the hosts (`any_will_do`).
+        """
         for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
             host = self.hosts[name]
             try:
                 host.root = judge_probe(host, probe, self.trusted)
-                # On this computer, sudo may still remember the user, in which case we need no password.
-                if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
+                needs_password = host.root is Root.PASSWORD
+                if needs_password and host.login.is_local:  # sudo on this computer may still remember the user
+                    needs_password = not self._use_ticket(host)
+                if needs_password:  # a host that may be a suspect's must not get the password of any other
                     self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
                 host.is_logged_in = True
             except HostError as error:
                 self.failures[name] = error
                 if isinstance(error, WrongPassword) and not any_will_do:
-                    self.require([name], "nothing was changed")
+                    self.require([name], "nothing was changed")  # raises, since the host has just failed
 
     def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
         """Try to log in to each host. Where a rate limit may have turned us away, pause and try again.
@@ -215,7 +229,7 @@ class Session:
             with terminal.step(abbreviate_list(limited), activity):
                 waiting.pause(pause_s)
             for connection in self._connections:
-                connection.failure = None  # or it would repeat that instead of trying again
+                connection.failure = None  # a connection that remembers a recent failure wouldn't try again
 
             new_probes = self._probe(limited)
             probes |= new_probes
@@ -358,6 +372,7 @@ class Session:
                 try:
                     results[name] = future.result()
                 except HostError as error:
+                    # If the host runs several meshes, the fixes that the error suggests must name the right one.
                     failures[name] = error.adapt_commands(self.hosts[name].login)
         except BaseException:  # such as Ctrl-C, which the other threads don't see
             process.cancelled.set()
@@ -426,11 +441,13 @@ def _probe_quietly(host: Host) -> process.Outcome:
     ssh has open (a ControlMaster).
     """
     probe = host.probe(may_ask=False)
-    if NO_GREETING in probe.errors and not host.proxy:  # behind one, a host that is off looks the same
+    # Behind a proxy, a missing greeting may just as well mean that the host is off, so we don't wait longer there.
+    if NO_GREETING in probe.errors and not host.proxy:
         host.connection.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
         probe = host.probe(may_ask=False)
 
-    # The user's own ControlMaster comes last, since it may be stale, and proves nothing about new logins.
+    # The user's own ControlMaster comes last, since it may be stale, and proves nothing about new logins. A host has no
+    # `route` if it is this computer or ssh's configuration is unusable. `borrow` is false if no master can be used.
     with suppress(process.Unresponsive):
         if probe.status == SSH_FAILED and host.route and host.connection.borrow():
             return host.probe(may_ask=False)
@@ -446,7 +463,8 @@ def _probe_on_terminal(host: Host) -> process.Outcome:
 def read_facts(host: Host, *, with_statements: bool = False, is_brief: bool = False) -> Facts:
     """Ask a node for its facts. Raises HostError if that fails, or if it goes by another name.
 
-    A login that leads to another node must not get this one's settings or approval.
+    We check the name because a login that leads to another node must not get this one's settings or approval.
+    `with_statements` also asks for the signed statements, and `is_brief` leaves out the lists that grow with the mesh.
     """
     request = GetFacts(with_statements=with_statements, is_brief=is_brief, sent_at=int(clock.wall()))
     return check_name(host, host.ask(request, Facts))

@@ -43,10 +43,10 @@ from wesher.owner.views.reach import describe_reach
 
 @dataclass(eq=False)
 class IdentityChange:
-    """Gives the node on `host` a `new_name`, which may be its present one, and an `address`, if there is one.
+    """Gives the node on `host` a `new_name`, which may be its present one, and a new `address` unless that is None.
 
-    `before` is the name, address and key that the node has reported at the start. The `run` methods return its new
-    identity, or raise CommandError if the change is refused or undone.
+    `host.name` is the old name. `before` is the name, address and key that the node has reported at the start. The
+    `run` methods return its new identity, or raise CommandError if the change is refused or undone.
     """
 
     project: Project
@@ -95,12 +95,15 @@ class IdentityChange:
         if self.address is None:  # it keeps its address, for the sake of firewalls and open connections
             self.address = old_certificate.address
 
+        # Check that the new name and the address are free. The ledger knows what the owners have signed and revoked.
         ledger = signing.ledger
-        if self.new_name.lower() != name.lower() and ledger.find_keys(self.new_name) - ledger.find_revoked():
+        is_other_name = self.new_name.lower() != name.lower()
+        if is_other_name and ledger.find_keys(self.new_name) - ledger.find_revoked():
             raise CommandError(f"there already is a node called {self.new_name}; choose another name, or revoke it")
         ledger.check_name(self.new_name)
         signing.check_address(name, self.address)
 
+        # Access rules go by names, so before the user signs a rename, we show what it does to the node's access.
         notes: list[str] = []
         reach: list[terminal.Shown] = []
         if self.new_name != name:
@@ -122,8 +125,9 @@ class IdentityChange:
             "one revocation is used: that of the old key if the change works, or that of the new key if it is undone."
         )
         statements = signing.sign(*notes, reach=reach, yes=yes, lines=[f"replacing {old_key} {new_key}"])
-        *statements_if_kept, statement_if_undone = statements
+        *statements_if_kept, statement_if_undone = statements  # they are in the order of the three calls above
 
+        # Let the node try its new identity, which it then keeps or undoes.
         request = ChangeIdentity(name=Name(self.new_name), address=self.address, statements=tuple(statements))
         with noting(
             f"An honest {name} revokes one of its two keys by itself. If it is compromised, evict it for good with: "
@@ -138,7 +142,7 @@ class IdentityChange:
         abandoned_key = old_key if is_kept else new_key
         self.project.key.add_to_record(ledger.net, [f"revoked {abandoned_key}"])
         for other in other_nodes:
-            session.hosts[other].reconnect()
+            session.hosts[other].reconnect()  # `try_identity` has closed our connections to them
         self._deliver(signing, other_nodes, abandoned_key, statements_if_kept if is_kept else [statement_if_undone])
 
         if not is_kept or not self._is_as_wanted(after):
@@ -149,11 +153,14 @@ class IdentityChange:
         return identity.name.raw == self.new_name and self.address in (None, identity.address)
 
     def _was_made_earlier(self, record: OwnerRecord) -> bool:
-        """Return whether the node has the wanted identity already. After a rename, the owner's record must confirm that
-        its key has replaced one of the old name's, or the login may simply lead to another node."""
+        """Return whether the node has the wanted identity already, because an earlier run has made the change.
+
+        For a rename, it isn't enough that the node reports the new name, since the login might lead to another node
+        that has that name. The owner's record must show that its key has replaced one that was signed for the old name.
+        """
         if not self._is_as_wanted(self.before):
             return False
-        if self.new_name == self.host.name:
+        if self.new_name == self.host.name:  # only the address was to change
             return True
 
         present_key = encode_key(self.before.public_key or b"")
@@ -168,12 +175,15 @@ class IdentityChange:
         """
         ledger = signing.ledger
         kept_key = encode_key(self.before.public_key or b"")
-        if kept_key in ledger.record.revoked:
+        if kept_key in ledger.record.revoked:  # the node reports a revoked key, so the other key may be the valid one
             return
-        node_keys = ledger.find_keys(self.host.name)
+
+        # We only have the node's word for its key. So that it can't get another node's key revoked, a pair only counts
+        # if one of its keys was signed for this node's name.
+        keys_signed_for_name = ledger.find_keys(self.host.name)
         abandoned_keys = []
         for pair in ledger.record.replacements:
-            if kept_key in pair and node_keys.intersection(pair):
+            if kept_key in pair and keys_signed_for_name.intersection(pair):
                 abandoned_keys += [key for key in pair if key != kept_key]
 
         lines = [f"revoked {key}" for key in abandoned_keys if key not in ledger.record.revoked]

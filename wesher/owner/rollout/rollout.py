@@ -6,7 +6,11 @@
     require_match   check that the nodes now match the file
 
 If the plan has an obstacle, or a node fails on the way, the rollout falls back on only taking access away (closing.py),
-and fails afterwards.
+and fails afterwards. That fallback is called *closing*, and its counterpart for the guests is the *withdrawal*, with
+which every rollout begins.
+
+The *chosen* nodes are the selected ones that have a login. An *exit* is a hub that carries its guests' Internet
+traffic, and has a filter that limits what they reach at the nodes' public addresses.
 """
 
 from __future__ import annotations
@@ -49,9 +53,10 @@ class _Withdrawal(NamedTuple):
 class Rollout:
     """Brings the selected nodes into line with a mesh file. `prepare` and `prepare_edit` create one.
 
+    keys        the private guest-keys, for the hubs that lack theirs
     obstacles   the errors that forbid any change but taking access away
-    applied     the nodes that have kept their new settings so far
-    facts       the latest of each node
+    applied     the nodes that have got their new settings so far, and haven't rolled back
+    facts       what each node has last said about itself
     """
 
     def __init__(self, session: Session, selection: Selection, plan: Plan, keys: GuestKeys) -> None:
@@ -73,7 +78,7 @@ class Rollout:
         """
         # The nodes that weren't chosen are needed too, because the change may break their tunnels.
         session.log_in(list_logins(file.inventory))
-        if scope.may_fall_back:  # closing works on any node that has let us in, even if it has failed in another way
+        if scope.may_fall_back:  # we can take access away on any node that has let us in, even if it has failed since
             reached = [name for name in selection.chosen if name in session.hosts and session.hosts[name].is_logged_in]
         else:
             reached = [name for name in selection.chosen if name not in session.failures]
@@ -84,12 +89,14 @@ class Rollout:
         rollout = cls(session, selection, plan, GuestKeys(session, KeyCopies.find(project.key, file.inventory)))
         if failed := [name for name in reached if name in session.failures]:
             rollout.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
+        # `waiting` are the hubs that can't get their guest-key. A rollout that may fall back goes ahead regardless,
+        # and reports them at the end.
         if not scope.may_fall_back:
             rollout.obstacles += plan_view.describe_waiting(plan.waiting)
 
         if scope.edited_guests:
             _refuse_to_cut_off_others(plan)
-        if plan.fleet.unlisted:
+        if plan.fleet.unlisted:  # members for which the file has neither a login nor `ssh = false`
             terminal.warn(describe_unlisted(plan.fleet.unlisted))
         terminal.show_remarks()
         return rollout
@@ -107,18 +114,20 @@ class Rollout:
         """Return a rollout for an edit that a command such as `guest add` makes, from the `old` file to the `new` one.
         It only covers the nodes whose settings or guests the edit changes.
 
-        `cut_off` has the values of --cut-off. `outdated` adds nodes that an interrupted run has missed, each with the
-        deleted guests that it still admits.
+        `cut_off` has the values of --cut-off. `outdated` is for finishing an interrupted run, which has deleted guests
+        from the file but not from every node. It maps each such node to the guests that it still admits, and the
+        rollout covers those nodes too.
         """
         old_guests = old.inventory.guests
         new_guests = new.inventory.guests
         all_guests = {**old_guests, **new_guests}
         edited_guests = [name for name in all_guests if old_guests.get(name) != new_guests.get(name)]
-        affected_nodes = {*outdated, *(all_guests[name].via for name in edited_guests)}
+        affected_hubs = {all_guests[name].via for name in edited_guests}
         edited_guests += {name for names in outdated.values() for name in names}  # this run finishes their removal
 
         def is_affected(node: str) -> bool:
-            return node in affected_nodes or old.select(node) != new.select(node)
+            has_new_settings = old.select(node) != new.select(node)
+            return has_new_settings or node in affected_hubs or node in outdated
 
         selection = select_affected(new.inventory, is_affected)
 
@@ -142,9 +151,9 @@ class Rollout:
 
         # Leaving every port open takes a separate consent: --open, or the answer to a question of its own.
         unconfirmed = [name for name in (*opened, *opened_to_guests) if name not in may_open]
-        if opened and plan.scope.edited_guests:
+        if opened and plan.scope.edited_guests:  # a command about guests must not do that as a side effect
             self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
-        elif unconfirmed and (yes or not terminal.has_terminal()):
+        elif unconfirmed and (yes or not terminal.has_terminal()):  # we can't ask, and --yes isn't enough
             terminal.say(*plan_view.describe_plan(plan))
             effect = "turn off the filtering of" if unconfirmed[0] in opened else "let guests reach every port of"
             options = " ".join(f"--open {name}" for name in unconfirmed)
@@ -168,18 +177,19 @@ class Rollout:
         session = self.session
         plan = self.plan
         hubs = Hubs(session, plan)
-        hubs.obtain_keys(self.keys)
-        record_guests(session, plan)
+        hubs.obtain_keys(self.keys)  # the guest-keys that hubs lack, which may take the user's passphrase
+        record_guests(session, plan)  # so that the nodes remember the file's guests even if this run is interrupted
 
         # First, the guests lose the rights that the file no longer gives them.
-        withdrawal = self._withdraw()
+        withdrawal = self._withdraw_guest_rights()
 
         # Second, the nodes get their new settings. If that fails, we may still apply the part that takes access away.
         try:
+            # Stop if the first step has failed on a hub or an exit.
             session.require(plan.hubs, "a guest may still have its tunnel")
             session.require(plan.exits, "an exit may still let too much through")
-            hubs.prepare()
-            if plan.settable:
+            hubs.prepare()  # start or stop the guests' interfaces whose routes are about to change
+            if plan.settable:  # the nodes whose settings differ and can be changed; they go in turns
                 Trials(session, plan, opened, self.applied).run()
         except CommandError as error:
             if plan.scope.may_fall_back:
@@ -190,7 +200,7 @@ class Rollout:
         hubs.admit()
         finish_exits(session, plan.exits)
 
-        # Last, read the changed nodes again, so that success is observed.
+        # Last, read the changed nodes again, to check that the hubs and exits really match the file.
         self.facts = {**self.facts, **session.survey(plan.changing, with_statements=True)}
         hubs.require_done(self.facts)
         session.require(plan.exits, "the exits could not be checked")
@@ -207,23 +217,26 @@ class Rollout:
         """Warn of any remaining differences, and raise CommandError unless the chosen nodes now match the file."""
         plan = self.plan
         checked = [name for name in self.selection.chosen if name in self.facts and name not in self.session.failures]
-        pending = plan.nodes.keys() - self.applied
-        deviating = plan_view.warn_of_deviations(plan, {name: self.facts[name] for name in checked}, pending)
+        not_yet_applied = plan.nodes.keys() - self.applied
+        # A node deviates if it differs from the file in a way that `apply` can't fix, as with a guest added by hand.
+        deviating = plan_view.warn_of_deviations(plan, {name: self.facts[name] for name in checked}, not_yet_applied)
 
         self.session.require(self.selection.logins, "not all nodes match the file")
         if deviating:
             raise CommandError(
                 f"the settings are applied, but that is not all that differs on {abbreviate_list(deviating)}"
             )
-        if plan.containers:
+        if plan.containers:  # these nodes differ from the file, and can't change their own settings
             raise CommandError(f"recreate the containers of {abbreviate_list(plan.containers)}, as shown above")
-        require_in_force(plan.fleet.members)
+        require_in_force(plan.fleet.members)  # the members without a login must match the file too
 
-    def _withdraw(self) -> _Withdrawal:
+    def _withdraw_guest_rights(self) -> _Withdrawal:
         """Have the hubs and exit nodes take from the guests whatever the file doesn't give them, and return where that
         is done and where it isn't. A guest that carries one of our logins keeps its rights for now."""
         plan = self.plan
         done: list[str] = []
+        # `spared` is what a hub or an exit leaves open for the sake of our logins. A hub with an `expiry_problem` can't
+        # be relied on to cut off its guests when they expire.
         unfinished = [name for name, hub in plan.hubs.items() if plan.spared[name] or hub.expiry_problem]
         unfinished += [name for name, change in plan.exits.items() if change.spared]
 
@@ -260,7 +273,7 @@ class Rollout:
             error.add_note("Nothing was changed.")
 
         # Go on even with nothing to take away, because the last step also reports which nodes may still allow too much.
-        self._close_and_raise(error, closing, self._withdraw())
+        self._close_and_raise(error, closing, self._withdraw_guest_rights())
 
     def _plan_closing(self) -> Closing:
         """Plan the fallback, which only takes access away, for the chosen nodes that haven't got their new settings."""
@@ -273,16 +286,18 @@ class Rollout:
         """Finish a rollout that has failed: take access away on the nodes as `closing` has planned, and raise the
         `error` with a note of where that has worked and where something may still be open.
 
-        `withdrawal` is the result of doing the same for the guests, which has happened already.
+        The guests have lost their rights already, and `withdrawal` says where that has worked.
         """
         closed = [*withdrawal.done, *closing.carry_out()]
 
-        unknown = [name for name in self.selection.chosen if name not in self.facts]
+        # We can't change a node that hasn't answered, or a member without a login, so either may still allow too much.
+        silent_nodes = [name for name in self.selection.chosen if name not in self.facts]
+        # A member fails if it differs from the file, or is online but hasn't answered.
         failing_members = [state.label for state in self.plan.fleet.members if state.is_failure]
         if failing_members:
             self.show_members(on_stderr=True)
 
-        maybe_open = dict.fromkeys((*withdrawal.unfinished, *closing.still_open_nodes, *unknown, *failing_members))
+        maybe_open = dict.fromkeys((*withdrawal.unfinished, *closing.still_open_nodes, *silent_nodes, *failing_members))
         fully_closed = [name for name in dict.fromkeys(closed) if name not in maybe_open]
         error.add_note(describe_outcome(fully_closed, list(maybe_open)))
         raise error
@@ -298,8 +313,8 @@ def _refuse_to_cut_off_others(plan: Plan) -> None:
     """Raise CommandError if a command that edits some guests would also cut off another guest, only because this copy
     of the file lacks it. A colleague may have just added that one."""
     for node, hub in plan.hubs.items():
-        for guest in hub.missing:
-            # An interrupted `guest add` leaves a key behind that no device has ever used.
+        for guest in hub.missing:  # the hub serves these, but the file lacks their keys
+            # Two kinds may go: a revoked guest, and the never used key that an interrupted `guest add` has left behind.
             is_leftover = guest.name.raw in plan.scope.edited_guests and guest.last_handshake_s is None
             if not is_leftover and guest.public_key not in plan.fleet.guest_history.revoked_keys:
                 raise CommandError(

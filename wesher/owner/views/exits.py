@@ -51,7 +51,8 @@ class ExitView:
         return guests_by_hub
 
     def _get_filter(self, hub: str) -> ExitFilter:
-        """Return the hub's filter, which only applies while the mesh file manages its guests."""
+        """Return the filter that is in force on the hub. It is empty if the hub's wesher is too old to have one, or if
+        the hub's guests aren't managed by the mesh file, since the filter doesn't apply then."""
         node = self.facts[hub]
         if node.exit_filter and node.guest_interface and node.guest_interface.is_from_file:
             return node.exit_filter
@@ -79,8 +80,9 @@ class ExitView:
     def describe_port(self, nodes: Collection[str], port: int) -> Iterator[str]:
         """Yield a sentence for each exit through which guests can reach this port at a public address of the `nodes`.
 
-        If a hub filters no address of a node, we don't know whether that node has one, so the sentence starts with
-        "If".
+        The sentences follow the caller's answer about the same port, and refer back to that as "it". We only know the
+        public addresses that are in a hub's filter. Any other address of a node would be wide open to the hub's guests,
+        so if the filter has none for a node, a further sentence says what happens if there is one.
         """
         for access in self.list_access(nodes, ((port, port),)):
             if access.ports != "none":
@@ -116,16 +118,17 @@ class ExitView:
                 )
 
             exit_filter = self._get_filter(hub)
-            former = dict.fromkeys(entry.address for entry in exit_filter.entries if entry.node not in inventory.nodes)
-            if former:
+            entries_of_removed_nodes = [entry for entry in exit_filter.entries if entry.node not in inventory.nodes]
+            former_addresses = dict.fromkeys(entry.address for entry in entries_of_removed_nodes)
+            if former_addresses:
                 descriptions = exit_filter.describe_addresses()
-                places = abbreviate_list([descriptions[address] for address in former])
+                places = abbreviate_list([descriptions[address] for address in former_addresses])
                 yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
 
     def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:
-        """Return how to make the hub filter a public address that it doesn't filter yet."""
-        if not all(guest.is_from_file for guest in guests):
+        """Return advice for the user on how to get a node's public address into the hub's filter."""
+        if not all(guest.is_from_file for guest in guests):  # the filter only applies to guests that the file manages
             return "To change that, adopt the guests as `wesher-owner plan` describes."
-        if self.facts[hub].exit_filter is None:
+        if self.facts[hub].exit_filter is None:  # its wesher is too old to filter
             return f"To change that, upgrade {hub}, and run: wesher-owner apply"
         return "If `wesher-owner apply` finds none, add public-addresses to that node's section."

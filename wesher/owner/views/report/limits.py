@@ -47,7 +47,7 @@ def _list_known_nodes(inventory: Inventory, facts: Iterable[Facts]) -> set[str]:
             listing_counts.update({member.name.raw for member in node.running.members})
 
     names = set(inventory.nodes)
-    for name, listing_count in listing_counts.most_common(MAX_PEERS_LIMIT):
+    for name, listing_count in listing_counts.most_common(MAX_PEERS_LIMIT):  # the highest --max-peers
         if listing_count > 1:
             names.add(name)
     return names
@@ -56,12 +56,12 @@ def _list_known_nodes(inventory: Inventory, facts: Iterable[Facts]) -> set[str]:
 def _restrict(facts: Facts, known_names: set[str], inventory: Inventory) -> Facts:
     """Return one node's facts without the guests, members and routes that exceed the limits."""
     # A guest's `reach` is the list of networks to which the node forwards its packets. Each distinct list can add
-    # columns to the matrix, so only the guests with one of the most common lists are kept.
+    # columns to the report's access matrix, so only the guests with one of the most common lists are kept.
     reach_counts = Counter(guest.reach for guest in facts.guests if len(guest.reach) <= _MAX_REACHED_NETS)
     usual_reaches = dict(reach_counts.most_common(_MAX_REACHES))
     guests = [guest for guest in facts.guests if guest.reach in usual_reaches]
-    listed_guests = inventory.list_guests_of(facts.name.raw)
-    facts = replace(facts, guests=_limit_strangers(guests, listed_guests))
+    guests_in_file = inventory.list_guests_of(facts.name.raw)
+    facts = replace(facts, guests=_limit_strangers(guests, guests_in_file))
 
     node = facts.running
     if node is None:

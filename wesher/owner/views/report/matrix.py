@@ -78,14 +78,15 @@ class Matrix:
         self._access = Access(mesh.fleet)
         self._guests_by_reach = group_by(mesh.guests, _get_reach)  # by the networks to which their packets may go
         self._served_guests = {(guest.server.name, guest.name): guest for guest in mesh.guests if guest.server}
-        self._cells: dict[tuple[object, ...], _Cells] = {}  # most nodes have the same rules as many others
+        self._cell_cache: dict[tuple[object, ...], _Cells] = {}  # many nodes have the same rules
 
         # Until a rule opens it, a cell is closed. It is unknown for a guest whose hub hasn't answered.
-        self._closed_cells: list[Ports | None] = [()] * len(mesh.devices)
+        self._default_cells: list[Ports | None] = [()] * len(mesh.devices)
         for guest in mesh.guests:
             if guest.server is None or guest.server.name not in mesh.fleet.facts:
-                self._closed_cells[guest.number] = None
+                self._default_cells[guest.number] = None
 
+        # Group the nodes whose rows are identical. `in_force` is the policy that a node is known to run with.
         self.nodes_with_unknown_rules = []
         node_groups: dict[_NodeRows, list[Device]] = {}
         for name, device in mesh.nodes.items():
@@ -164,10 +165,11 @@ class Matrix:
         return _Merged(nodes_by_row, columns, nodes_over_limit)
 
     def _rank(self, entry: tuple[_NodeRows, list[Device]]) -> tuple[bool, int, int]:
-        """Return the key that decides which rows get into the matrix first, for some rows and the nodes that have them.
+        """Return the sort key that decides which groups of nodes get into the matrix first, in case not all fit.
 
-        The simplest go first, and gateways that the file doesn't list go last. That way, a hostile node can't crowd out
-        the others with elaborate rules, or with gateways that it has invented.
+        `entry` is the rows that some nodes have in common, and those nodes. The groups that need the fewest rows and
+        columns go first, and gateways that the file doesn't list go last. That way, a hostile node can't crowd out the
+        others with elaborate rules, or with gateways that it has invented.
         """
         rows, nodes = entry
         has_subnets = len(rows) > 1
@@ -181,7 +183,8 @@ class Matrix:
         Rights may differ within a subnet, so each part of it that has its own rights gets a further row.
         """
         own_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
-        yield _Row(subnet=None, cells=self._compute_cells(node.name, policy, locate(node, policy), own_network))
+        destination = locate(node, policy)  # None, unless the node's address lies in a subnet that it advertises
+        yield _Row(subnet=None, cells=self._compute_cells(node.name, policy, destination, own_network))
 
         # A part has its own rights if a rule names it, or if a hub forwards some guests' packets to just that part.
         networks = [grant.target.destination for grant in policy.grants if grant.target.destination]
@@ -190,7 +193,7 @@ class Matrix:
         for subnet in device.subnets:
             parts = [network for network in networks if contains(subnet, network)]
             for part in dict.fromkeys((subnet, *parts)):
-                cells = list(self._compute_cells(node.name, policy, part, part))
+                cells = list(self._compute_cells(node.name, policy, destination=part, network=part))
                 # Whatever the rules open, a node can't use it without a route through this gateway.
                 for name, source in self._mesh.nodes.items():
                     if cells[source.number] and self._access.lacks_route(name, node.name, part):
@@ -200,15 +203,20 @@ class Matrix:
     def _compute_cells(self, node: str, policy: Policy, destination: Network | None, network: Network) -> _Cells:
         """Return the cells of one row: the ports that the `node`'s policy opens to each device at the `destination`.
 
-        `destination` is a subnet, or None for the node itself. `network` has the addresses that packets are sent to in
-        either case, because a guest only gets there if its hub forwards to that network.
+        `destination` is what we ask the policy about: a subnet, or None for the node itself. `network` is the same
+        place as actual addresses, which we need because a guest only gets there if its hub forwards to them.
         """
+        # An admission lists the nodes and guests that one of the policy's rules lets in.
         admissions = self._access.list_admissions(node, policy)
-        routed_reaches = [reach for reach in self._guests_by_reach if any(contains(net, network) for net in reach)]
-        key = id(admissions), destination, *routed_reaches  # nodes with the same policy share one list of admissions
-        if key in self._cells:
-            return self._cells[key]
+        # A guest's reach is the networks to which its hub forwards its packets. Select those that include this one.
+        covering_reaches = [reach for reach in self._guests_by_reach if any(contains(net, network) for net in reach)]
 
+        # Nodes with the same policy share one list of admissions, so its identity stands for the policy.
+        cache_key = id(admissions), destination, *covering_reaches
+        if cache_key in self._cell_cache:
+            return self._cell_cache[cache_key]
+
+        # Find the devices that any rule lets in, and who each is to the policy. It may see a guest as the guest's hub.
         sources: dict[Device, Source] = {}
         for admission in admissions:
             for name in admission.nodes:
@@ -217,14 +225,14 @@ class Matrix:
             for served in admission.guests:
                 source = identify_guest(served, node, policy)
                 guest = self._served_guests.get((served.via, served.guest.name.raw))
-                if source and guest and served.guest.reach in routed_reaches:
+                if source and guest and served.guest.reach in covering_reaches:
                     sources[guest] = source
 
-        cells = list(self._closed_cells)
+        cells = list(self._default_cells)
         for device, source in sources.items():
             cells[device.number] = policy.find_open_ports(source, destination)
-        self._cells[key] = tuple(cells)
-        return self._cells[key]
+        self._cell_cache[cache_key] = tuple(cells)
+        return self._cell_cache[cache_key]
 
 
 def _is_node(device: Device) -> bool:
