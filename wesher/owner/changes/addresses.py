@@ -26,7 +26,7 @@ def list_free_nets(file: MeshFile, hub: str, facts: Mapping[str, Facts]) -> list
     hub reports is ignored, so that it can't make us choose one outside the pools.
     """
     interface = facts[hub].guest_interface
-    present_net = interface.net if interface else None
+    hub_net = interface.net if interface else None
 
     used_nets: set[Network] = {served.net for served in file.inventory.guest_nets.values()}
     if file.inventory.net:
@@ -34,15 +34,16 @@ def list_free_nets(file: MeshFile, hub: str, facts: Mapping[str, Facts]) -> list
     for pattern in file.patterns:
         used_nets.update(file.select_subnets(pattern))
     for node in facts.values():
-        used_nets.update(node.networks)
+        used_nets.update(node.networks)  # those that its host is attached to
+        # After an interrupted run, the nodes may have routes for `hub_net` already. That doesn't make it used.
         for setting in ROUTE_SETTINGS:
-            used_nets.update(net for net in node.saved_settings.list_subnets(setting) if net != present_net)
+            used_nets.update(net for net in node.saved_settings.list_subnets(setting) if net != hub_net)
 
     for pool in _POOLS:
         candidates = pool.subnets(new_prefix=_PREFIX_LENGTH)
         free_nets = [net for net in candidates if not any(net.overlaps(used_net) for used_net in used_nets)]
         if free_nets:
-            return [net for net in free_nets if net == present_net] or free_nets
+            return [net for net in free_nets if net == hub_net] or free_nets
     return []
 
 
@@ -51,8 +52,8 @@ def list_free_addresses(net: IPv4Network, inventory: Inventory, facts: Mapping[s
     taken: set[Address | None] = {net[1]}  # the hub's own
     taken.update(entry.address for entry in inventory.guests.values())
     for node in facts.values():
-        taken.update(node.retired.addresses)
+        taken.update(node.retired.addresses)  # those that no guest may have again
         taken.update(guest.address for guest in node.guests)
-        taken.update(guest.address for guest in node.known_guests)
-        taken.update(guest.address for guest in node.settings_in_force.guests)
+        taken.update(guest.address for guest in node.known_guests)  # all that the file has ever had
+        taken.update(guest.address for guest in node.settings_in_force.guests)  # those in its setting `guests`
     return [address for address in net.hosts() if address not in taken]

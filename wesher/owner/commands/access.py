@@ -52,16 +52,21 @@ def show_access(project: Project, words: Sequence[str], source: str, *, as_json:
         fleet = survey(project, session, file, selection, read_running_facts(session, inventory))
         if source:
             _check_source(fleet, source, source_patterns)
+
+        # A node only reaches a subnet if it has a route there. So if a subnet is going to be shown, we need the routes
+        # of all members without a login, even of those that the user hasn't selected. The guests' networks don't count,
+        # because nobody can connect to them.
         if any(drop_guest_nets(destination.policy.subnets, inventory) for destination in list_destinations(fleet)):
-            fleet = add_other_members(session, fleet)  # only those that accept a subnet reach it
+            fleet = add_other_members(session, fleet)
 
         view = AccessView(fleet, source, source_patterns)
         for destination in list_destinations(fleet):
             ports = []
             for question in questions:
-                if any(matches(selection.words[question.word], name) for name in destination.names):
+                patterns = selection.words[question.word]
+                if any(matches(patterns, name) for name in destination.names):
                     ports.append(question.port)
-            view.add(destination, list(dict.fromkeys(ports)) or [None])
+            view.add(destination, list(dict.fromkeys(ports)) or [None])  # None stands for all ports
 
         if as_json:
             terminal.show_json(view.to_json())

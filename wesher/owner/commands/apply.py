@@ -25,7 +25,9 @@ def apply_file(
 ) -> None:
     """Bring the nodes that the `words` select into line with the file.
 
-    `may_open`, `cut_off` and `waived` are the values of --open, --cut-off and --allow-drift.
+    `may_open` has the values of --open, which are of two kinds: nodes that may be left with every port open, and nodes'
+    former public addresses, which the exit nodes may stop filtering. `cut_off` and `waived` are the values of --cut-off
+    and --allow-drift.
 
     Raises CommandError unless the nodes all match the file afterwards. Raises ProblemFound if guests have moved to
     another hub, and can't connect to it at their endpoint.
@@ -37,15 +39,16 @@ def apply_file(
         rollout = None
         try:
             rollout = Rollout.prepare(project, session, file, selection, Scope(cut_off=cut_off, released=may_open))
-            opened = rollout.confirm(may_open, yes=yes)
-            rollout.carry_out(opened)
-            rollout.keys.keep_copies(file.inventory, rollout.facts)
+            nodes_losing_their_rules = rollout.confirm(may_open, yes=yes)
+            rollout.carry_out(nodes_losing_their_rules)
+            rollout.keys.keep_copies(file.inventory, rollout.facts)  # back up the hubs' guest-keys on this computer
 
             rollout.show_members(on_stderr=as_json)
             rollout.require_match()
-            conclude(rollout.plan, project.path)
+            conclude(rollout.plan, project.path)  # tell the user that the nodes match the file
 
-            new_hubs = list(rollout.plan.recipients)  # a hub only gets a guest-key when guests move to it
+            # The `recipients` are the hubs that were to be sent a guest-key, which happens when guests move to them.
+            new_hubs = list(rollout.plan.recipients)
             if not verify_endpoints(session, rollout.plan.file.inventory, new_hubs):
                 raise ProblemFound
         finally:

@@ -74,8 +74,9 @@ class Editor:
         """Make these the file's owners. The lines of those who stay are left as they are."""
         document = tomlkit.parse(self.text)
         wanted_keys = {owner.key for owner in owners}
-        lines: Any = document.get("owners", tomlkit.array())
+        lines: Any = document.get("owners", tomlkit.array())  # a TOML array with a string for each owner
         lines = _remove_items(lines, [line for line in lines if OwnerEntry.parse(line).key not in wanted_keys])
+        # Replace an empty array with one that puts each owner on a line of their own, unless that loses a comment.
         if not lines and "#" not in lines.as_string():
             lines = tomlkit.array().multiline(multiline=True)
 
@@ -119,12 +120,14 @@ class Editor:
         self.text = f"{self.text.rstrip()}\n\n{text}".lstrip()
 
     def add_guest(self, name: str, entry: GuestEntry, served: GuestNet) -> None:
-        """Add a guest's section, and give its serving node the guest-key and the guest-net if it lacks them."""
-        if served.key and "guest-key" not in self._meant[entry.via]:
-            self.set_value(entry.via, "guest-key", encode_key(served.key))
-        if "guest-net" not in self._meant[entry.via]:
-            self.set_value(entry.via, "guest-endpoint", str(served.endpoint))
-            self.set_value(entry.via, "guest-net", str(served.net))
+        """Add a guest's section. `served` has the guest-key, guest-endpoint and guest-net that all guests of its hub
+        share, which are added to the hub's section if that lacks them."""
+        hub = entry.via
+        if served.key and "guest-key" not in self._meant[hub]:
+            self.set_value(hub, "guest-key", encode_key(served.key))
+        if "guest-net" not in self._meant[hub]:
+            self.set_value(hub, "guest-endpoint", str(served.endpoint))
+            self.set_value(hub, "guest-net", str(served.net))
         self._meant[name] = entry.to_section()
         self.append(tomlkit.dumps({name: entry.to_section()}))
 
@@ -173,9 +176,9 @@ class Editor:
             _, _, comment = lines[header_index].partition("]")
             lines[header_index] = f"[{tomlkit.key(new).as_string()}]{comment}"
             self.text = "\n".join(lines)
-        self._rename_serving_node(old, new)
+        self._rename_hub(old, new)
 
-    def _rename_serving_node(self, old: str, new: str) -> None:
+    def _rename_hub(self, old: str, new: str) -> None:
         """Change guest-of from `old` to `new` in every guest's section."""
         document: Any = tomlkit.parse(self.text)
         for title, table in self._meant.items():
@@ -256,12 +259,14 @@ def _remove_items(array: Array, unwanted: Collection[str]) -> Array:
             continue
         start, end = span
 
-        # Take the comma that follows the item, which may be on a later line, or else one just before it.
-        outlined = outline(text)  # so that a comma in a string or a comment isn't mistaken for it
-        if comma := re.compile(r"\s*,").match(outlined, end):
+        # Remove the item together with a comma: the one that follows it, which may be on a later line, or else one just
+        # before it. `outline` masks strings and comments in place, so that the commas in those don't count.
+        masked = outline(text)
+        before = text[:start].rstrip(" \t")
+        if comma := re.compile(r"\s*,").match(masked, end):
             text = text[: comma.end() - 1] + text[comma.end() :]
-            end += len(text[end:]) - len(text[end:].lstrip(" \t"))
-        elif (before := text[:start].rstrip(" \t")).endswith(",") and outlined[len(before) - 1] == ",":
+            end += len(text[end:]) - len(text[end:].lstrip(" \t"))  # the blanks after the item go too
+        elif before.endswith(",") and masked[len(before) - 1] == ",":
             start = len(before) - 1
         text = text[:start] + text[end:]
 
@@ -274,7 +279,8 @@ def _remove_items(array: Array, unwanted: Collection[str]) -> Array:
 
 
 def _normalize(tables: dict[str, Any]) -> object:
-    """Return a parsed file in a form in which the order of the sections matters, and empty ones don't."""
+    """Return a form of a parsed file for comparing it with another. The order of the sections matters in that form, and
+    empty sections are left out."""
     sections = [(title, table) for title, table in tables.items() if isinstance(table, dict) and table]
     head = {key: value for key, value in tables.items() if not isinstance(value, dict)}
     return sections, head

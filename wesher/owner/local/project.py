@@ -1,7 +1,8 @@
 """The mesh file on this computer, together with the user's key and what they trust.
 
 Anyone who can commit may have edited the file, so its logins, owners and guests are only *trusted* once the user has
-reviewed them with `wesher-owner trust` (trust.py).
+reviewed them with `wesher-owner trust` (trust.py). The same goes for its *publisher*, the key that must have signed the
+releases that we install.
 """
 
 from __future__ import annotations
@@ -96,6 +97,7 @@ class Project:
         project = replace(self, may_create=bool(trusted.publisher))
         inventory = project.read().inventory
 
+        # Besides what isn't trusted yet, show the groups that now match other devices.
         rows = [*list_untrusted(trusted, inventory), *list_regrouped(trusted, inventory)]
         if rows:
             caution = "A login gets that node's sudo password and approval, and an owner can admit any machine."
@@ -175,8 +177,9 @@ class Project:
 
     def _apply(self, edit: Edit, text: str, before: Inventory) -> tuple[str, MeshFile]:
         """Return the file's `text` after an edit, and that text parsed. Nothing is written."""
-        # A commit could point a link at any empty file, or at that of another mesh, and we would then write there. So
-        # only edit through a link if the user has reviewed the nodes behind it.
+        # If the mesh file is a symbolic link, a commit could point it at any empty file, or at another mesh's file, and
+        # the caller would then write there. So refuse a link unless the inventory `before` the edit has nodes that the
+        # user has reviewed.
         if os.path.islink(self.path) and not self._has_trusted_nodes(before):
             raise CommandError(f"{self.path} is a link to a file without trusted nodes; name that file with --file")
 
@@ -229,7 +232,8 @@ class Project:
 def list_logins(inventory: Inventory) -> dict[str, Login]:
     """Return the logins that this computer can use.
 
-    A node with `ssh = "local"` may be a colleague's computer, so it only counts if this computer has its name.
+    The login `ssh = "local"` is *personal*, unless it leads into a container: it means the computer of whichever
+    colleague runs the command. So it only counts if the node's name is the one that this computer has.
     """
     logins = {}
     for name, login in inventory.logins.items():
@@ -270,12 +274,18 @@ class Selection:
 
     This is for commands such as `status`, which also cover the members without a login. Those aren't known until a node
     has been asked, so the patterns are kept as well as the logins.
+
+    words    each argument, with the patterns that it stands for
+    chosen   the matching nodes that have a login
+    logins   the logins to use. They are those of the `chosen` nodes or, if there are none, all logins, because some
+             node has to ask the members without a login for us.
+    waived   the patterns of --allow-drift, for the members that may differ from the file
     """
 
-    words: Mapping[str, Sequence[str]]  # with the patterns that each stands for
-    chosen: Sequence[str]  # the matching nodes that have a login
-    logins: Mapping[str, Login]  # those of the chosen nodes or, if there are none, all: some node must ask the members
-    waived: Sequence[str]  # the patterns of --allow-drift, for the members that may differ from the file
+    words: Mapping[str, Sequence[str]]
+    chosen: Sequence[str]
+    logins: Mapping[str, Login]
+    waived: Sequence[str]
     is_affected: Callable[[str], bool] = bool  # a further test that a member's name must pass; by default, all do
 
     @classmethod
@@ -356,8 +366,9 @@ def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
 def _merge_with_file(inventory: Inventory, typed_name: str, typed_login: Login) -> tuple[str, Login]:
     """Return the name and login that the user has typed, completed with what the file says about that node.
 
-    A node in the file keeps the spelling of its name, and its container or unit. Raises ValueError if the name is new
-    and invalid.
+    If the file has the node, its name is spelled as it is there. If the file also has its login, only the ssh
+    destination is replaced, so the login still leads to the same container or systemd unit on the host. Raises
+    ValueError if the name is new and invalid.
     """
     name = inventory.find_node(typed_name) or check_node_name(typed_name)
     login_in_file = inventory.logins.get(name)

@@ -120,6 +120,7 @@ class Passwords:
         return []
 
     def _read_groups(self) -> list[list[str]]:
+        """Return the destinations in each stored group. Raises CommandError if the file's format is too new for us."""
         text = read_text(self.path)
         try:
             StoredFile.SUDO_GROUPS.check_text(self.path, text)

@@ -21,12 +21,17 @@ from wesher.owner.survey.hosts import START_TIMEOUT_S, await_start
 
 @dataclass(frozen=True, slots=True)
 class Joining:
-    """What the new hosts are set up with. The methods act on one host, and raise HostError."""
+    """What the new hosts are set up with. The methods act on one host, and raise HostError.
+
+    addresses   the overlay address of each new host
+    may_open    the hosts that may join without access rules
+    at          the value of --at, which is the public address or name at which the new hosts can reach a node
+    """
 
     file: MeshFile
-    addresses: Mapping[str, Address]  # of the new hosts
-    may_open: Collection[str]  # the hosts that may join without access rules
-    at: str  # the value of --at
+    addresses: Mapping[str, Address]
+    may_open: Collection[str]
+    at: str
 
     def start_mesh(self, host: Host) -> Running:
         """Give the first host its settings, start wesher there, and return its state."""
@@ -51,7 +56,8 @@ class Joining:
             self._send_settings(host, facts)
             return
 
-        # A host that is certainly in no mesh gets its settings first, and then joins.
+        # A host that is certainly in no mesh gets its settings first, and then joins. That is so if it has no state
+        # from any mesh (`is_member`), or if its agent runs with neither owners nor other members.
         node = facts.running
         runs_alone = node is not None and not node.owners and not node.members
         if not facts.is_member or runs_alone:
@@ -72,12 +78,14 @@ class Joining:
         if settings.has("hosts-suffix"):
             invitation = replace(invitation, hosts_suffix=settings.get_explicit("hosts-suffix"))
 
-        how_to_start: Sequence[str] = ()  # only a host without systemd says that
+        how_to_start: Sequence[str] = ()  # a host without systemd answers with how to start wesher by hand
         try:
             how_to_start = host.ask(Join(token=encode_token(invitation)), Done, CHANGE_TIMEOUT_S).warnings
         except TooOld:
             how_to_start = _run_join_command(host, invitation)
         except Refused as error:
+            # A node whose earlier token was revoked reports that as a failure. It is harmless here, because such a node
+            # only lacks an approval, and we are about to sign one.
             lacks_only_approval = error.refusal.is_about(Fault.TOKEN_REVOKED_HERE)
             if not lacks_only_approval:
                 raise HostError(*self._explain_refusal(error.refusal)) from None
@@ -88,8 +96,11 @@ class Joining:
         return facts
 
     def _explain_refusal(self, refusal: Refusal) -> list[str]:
-        """Return the lines about a failed join. A host that reaches no node advises a new token, but our user has never
-        handled one, so that fix is replaced."""
+        """Return the lines of the error for a failed join: the details, the cause and a fix.
+
+        If the host can't reach any node, its own fix is to get a new token. Our user never sees the token, so we give a
+        fix in terms of --at instead. Any other refusal keeps its `text`, which has both the cause and the fix.
+        """
         if refusal.is_about(Fault.NO_CONTACT_ANSWERS, Fault.NO_PRIVATE_CONTACT_ANSWERS):
             opening = "if the node has another, public address, pass it to --at; otherwise"
             if self.at:
@@ -166,15 +177,17 @@ class Joining:
 
 
 def _run_join_command(host: Host, invitation: Invitation) -> list[str]:
-    """Run `wesher join` on a host that doesn't know the request Join, and return the lines of its output.
+    """Run `wesher join` on a host whose wesher is too old for the request Join, and return the lines of its output.
 
-    The command also fails on a node whose token was revoked, although that only lacks an approval. So this raises
-    HostError unless the host is in contact with the mesh all the same.
+    Raises HostError if the command fails, with one exception. A node whose earlier token was revoked reports a failure
+    although it is in contact with our mesh, and only lacks the approval that we are about to sign.
     """
     command = ["wesher", "join", f"--owner={describe_value(invitation.owners)}"]
     outcome = host.run(command, encode_token(invitation).encode(), CHANGE_TIMEOUT_S)
     if outcome.status:
         node = host.ask(GetFacts(), Facts).running
-        if node is None or node.is_approved or not node.members or set(node.owners) != set(invitation.owners):
+        is_in_our_mesh = node is not None and bool(node.members) and set(node.owners) == set(invitation.owners)
+        is_unapproved = node is not None and not node.is_approved
+        if not (is_in_our_mesh and is_unapproved):
             raise host.explain(outcome, "it could not join")
     return outcome.output.decode(errors="replace").splitlines()

@@ -1,4 +1,9 @@
-"""Ask before new nodes join if that would cost the user a login, because a host's name then points into the mesh."""
+"""Ask before new nodes join if that would cost the user a login, because a host's name then points into the mesh.
+
+Each node writes the other nodes' names and overlay addresses into its hosts file. If ssh runs on a node and connects
+to such a name, it goes through the tunnel. The host's access rules then apply, and so do its own firewalls, which its
+facts describe as `ingress`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,10 @@ def confirm_lost_logins(
     A login starts at its *source*, which is this computer or the last jump host. Once the source and the host are both
     nodes, the source may resolve the host's name to its overlay address. ssh then arrives through the tunnel, where the
     host's access rules or its firewall may drop it.
+
+    `facts` are those of the `hosts`, both the nodes that are in the mesh and the `new` ones.
     """
+    # Collect the names of all nodes, as they will be once the new ones have joined.
     members = census.chain_members(census.list_running(facts).values())
     mesh_names = {member.name.raw for member in members if member.is_live}
     mesh_names.update(facts)
@@ -72,11 +80,14 @@ def _find_jump_node(host: Host, hosts: Mapping[str, Host]) -> str:
     return ""
 
 
-def _will_resolve_into_mesh(host: Host, resolver: Settings) -> bool:
-    """Return whether the name that ssh uses will point into the mesh, because a node with the settings `resolver`
-    writes it into its hosts file."""
+def _will_resolve_into_mesh(host: Host, source_settings: Settings) -> bool:
+    """Return whether the name by which ssh connects to `host` will resolve to the host's overlay address.
+
+    The name is resolved on the login's source, which is this computer or the last jump host. That is a node with the
+    `source_settings`, and they determine the name under which it writes the host into its hosts file.
+    """
     ssh_name = host.configuration.get("hostname", "").lower()
-    suffix = resolver.get_text("hosts-suffix")
+    suffix = source_settings.get_text("hosts-suffix")
     mesh_name = host.name
     if suffix and "." not in host.name:
         mesh_name += f".{suffix}"
@@ -85,7 +96,7 @@ def _will_resolve_into_mesh(host: Host, resolver: Settings) -> bool:
         return False
     if host.proxy:  # the jump host resolves the name, so this computer's hosts file has no say
         return True
-    return not has_own_hosts_line(ssh_name)
+    return not has_own_hosts_line(ssh_name)  # wesher writes no line for a name that the user has put there
 
 
 def _get_ssh_port(host: Host) -> int:
@@ -109,7 +120,8 @@ def _explain_lost_login(host: Host, source: str, facts: Facts, settings: Setting
 
 
 def _warn_of_closed_ssh_port(host: Host, facts: Facts) -> None:
-    """Warn if the host's firewall would drop a login through the mesh, although the present one doesn't go that way."""
+    """Warn if the host's firewall closes its ssh port to other nodes. This is for a host whose login stays outside the
+    mesh and keeps working, so only logging in by its name in the mesh would fail."""
     if not facts.ingress:
         return
     port = _get_ssh_port(host)

@@ -42,7 +42,9 @@ class Ledger:
     """Everything that is known to have been signed for the mesh `net`.
 
     The `statements` come from the nodes, and the caller has verified them. The `record` is the one that the owner
-    `signer` keeps on this computer. Keys are in base64, unless they are bytes.
+    `signer` keeps on this computer, of what they have signed and revoked. Its `names` map each signed key to a node's
+    name or a token's pattern, its `keys` map each signed address to a key, and its `ranges` map each token's key to the
+    addresses that the token may use. A key of type `str` is in base64.
     """
 
     net: Network
@@ -93,7 +95,10 @@ class Ledger:
         return {address: holder for address, holder in holders.items() if holder.lower() != name.lower()}
 
     def list_tokens(self) -> list[Token]:
-        """Return the mesh's tokens, and then those in the record, which no node can hide. Some may be revoked."""
+        """Return the tokens that the nodes report, and then those in the record, in case the nodes hide one.
+
+        A token may appear twice, and may be revoked. One whose addresses lie outside `net` is left out.
+        """
         tokens = list(self.statements.tokens)
         for key, addresses in self.record.ranges.items():
             prefix = self.record.names[key].removesuffix("*")
@@ -143,14 +148,15 @@ class Ledger:
         # WireGuard key with a gossip key of their own. If we signed that pair, they could gossip in the node's name.
         for certificate in self.statements.certificates:
             has_other_gossip_key = certificate.public_key == public_key and certificate.gossip_key != gossip_key
-            signed_certificate = certificate.chain[0]
+            signed_certificate = certificate.chain[0]  # the rest of the chain is its token, if it has one
             if has_other_gossip_key and self.has_signed(signed_certificate):
                 raise CommandError(
                     f"the second half of this KEY does not belong to {Name(name)}; take it from the node itself"
                 )
 
     def choose_token_range(self, prefix: str, wanted: Network | None, used: Iterable[Network]) -> Network:
-        """Return the range for a new token, if possible clear of the `used` networks and of all signed addresses.
+        """Return the range of overlay addresses for the nodes of a new token. `wanted` is the range that the user has
+        asked for, if any. If possible, the range is clear of the `used` networks and of all signed addresses.
 
         Raises CommandError if the prefix covers the name of an approved node, or if `choose_range` finds no range.
         """
@@ -171,7 +177,7 @@ class Ledger:
             else:
                 valid_tokens.append(token)
 
-        signed_addresses = set(self.record.keys)  # `keys` maps each address to the key that was signed for it
+        signed_addresses = set(self.record.keys)
         signed_addresses.update(certificate.address for certificate in self.statements.certificates)
         used_networks = set(used)
         used_networks.update(map(ip_network, signed_addresses))

@@ -1,8 +1,9 @@
 """Find a node's guest-endpoint, and test whether devices can connect to it.
 
-The serving node briefly admits a throwaway peer (admin/rpc/probes.py), and this computer shakes hands with each address
-of the endpoint. Comparing addresses instead would misjudge a floating one, and miss a closed port. A permanent key
-would also be answered by a machine that the node has replaced.
+The *guest-endpoint* is the address or name, with a port, at which guests connect to their hub. To test it, the hub
+briefly admits a throwaway peer (admin/rpc/probes.py), and this computer shakes hands with each address of the endpoint.
+Merely comparing those addresses with the hub's own would misjudge a floating IP address, and miss a closed port. The
+peer is new each time, because a permanent one would also get an answer from a machine that the hub has replaced.
 """
 
 from __future__ import annotations
@@ -35,11 +36,14 @@ ends within the probe's lifetime."""
 
 
 def find_endpoint(host: Host, facts: Facts, record: OwnerRecord) -> Contact:
-    """Return where devices can reach a node. Raises CommandError if this computer doesn't know.
+    """Return a guest-endpoint for a new hub, which is the first of these that we have:
 
-    ssh knows where the node is, unless it gets there through a jump host, a private network or the mesh. The user may
-    also have passed the address to --at, which their `record` remembers. Only this computer's word about its own
-    address counts, because another node could send the devices anywhere.
+    1. The public address that the hub reports, if it has just one and is this computer. We don't take that from any
+       other node, which could send the guests anywhere.
+    2. The public address or the name to which ssh connects, unless it goes through a jump host.
+    3. The address that the user has last passed to --at for this node, which is in their `record`.
+
+    Raises CommandError if we have none.
     """
     port = facts.guest_interface.port if facts.guest_interface else DEFAULT_GUEST_PORT
     if host.login.is_local and len(facts.public_addresses) == 1:
@@ -110,7 +114,12 @@ def _leave_unchecked(endpoint: Contact, reason: str, remarks: Sequence[str] = ()
 
 @dataclass(eq=False)
 class _EndpointTest:
-    """One node's test. `is_avoided` tells whether a name or an address may lead to a host that is being locked out."""
+    """The test of one hub's guest-endpoint. It sorts the addresses that it tries into `_answering`, `_silent` and
+    `_skipped`.
+
+    `is_avoided` tells whether a name or an address may lead to a device that the command is locking out. A thief may be
+    waiting there, so it must be sent nothing.
+    """
 
     host: Host
     inventory: Inventory
@@ -126,6 +135,7 @@ class _EndpointTest:
 
     @property
     def _guests(self) -> str:
+        """The words by which a message refers to the hub's guests."""
         return name_guests(self.inventory, self.host.name)
 
     def run(self) -> EndpointCheck:
@@ -173,7 +183,8 @@ class _EndpointTest:
         return self._judge(addresses)
 
     def _list_login_addresses(self) -> list[Address]:
-        """Return where ssh reaches the node. Behind a proxy, only a public address means the same on this computer."""
+        """Return the addresses at which ssh reaches the node. If ssh goes through a proxy, the private ones are left
+        out, because they belong to the proxy's network and may lead elsewhere from this computer."""
         hostname = self.host.configuration.get("hostname", "")
         if not hostname:
             return []
@@ -185,7 +196,9 @@ class _EndpointTest:
     def _try_addresses(self, node_key: bytes, addresses: Iterable[Address]) -> None:
         """Shake hands with each address that can be tested from here, and note why any other is skipped."""
         for address in addresses:
-            source = paths.find_source_address(address)  # it is in the mesh if a subnet route or an exit covers it
+            # Our packets would go through the mesh if either end is a mesh address. This computer sends from such an
+            # address if a subnet route or an exit node covers the destination.
+            source = paths.find_source_address(address)
             if process.cancelled.is_set():
                 self._skipped[address] = "the command was interrupted"
             elif self.is_avoided(str(address)):
@@ -236,7 +249,7 @@ class _EndpointTest:
         `is_partial` means that another of the endpoint's addresses does answer.
 
         The result is WRONG_ADDRESS if the node answers at some other address, and there is no harmless explanation for
-        the difference. Otherwise it is SILENT.
+        the difference. Otherwise it is SILENT. That other address is one of the endpoint's, or one that ssh uses.
         """
         place = f"the guest-endpoint {self._endpoint}"
         if str(silent) != self._endpoint.host:
@@ -266,7 +279,11 @@ class _EndpointTest:
 
 
 def _find_harmless_explanation(silent: Address, answering: Address, *, is_partial: bool) -> str | None:
-    """Return how guests might reach the silent address although this computer only reaches the other, or None."""
+    """Return a reason why the address `silent` may work for the guests, although this computer only gets an answer at
+    `answering`. Return None if there is no such reason.
+
+    `is_partial` means that at least one of the endpoint's addresses answers.
+    """
     if is_private(answering) and not is_private(silent):
         return "the router only forwards that port from outside"
     if is_partial and silent.version != answering.version:

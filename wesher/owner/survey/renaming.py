@@ -40,26 +40,29 @@ def check_rename(session: Session, file: MeshFile, old: str, new: str, other_nod
             f"{new} on {abbreviate_list(cutting_nodes)}, in the mesh file, and apply it"
         )
 
-    silent_nodes = [name for name in session.hosts if name != old and name not in losses]
+    # We couldn't check the rules of a node that hasn't answered. If our login there comes from the node that is
+    # renamed, those rules may shut it out under its new name.
+    failed_nodes = [name for name in session.hosts if name != old and name not in losses]
     has_rules = file.has_rules or any(node.allow for node in other_nodes.values())
-    for name in silent_nodes:
-        if has_rules and _is_on_the_way(session.hosts[old], to=session.hosts[name]):
+    for name in failed_nodes:
+        if has_rules and _is_source_of_login(session.hosts[old], to=session.hosts[name]):
             raise CommandError(
                 f"nothing was changed, because the access rules of {name} may lock out {new}, and cannot be checked; "
                 "try again once you can log in there, or set its ssh to false in the mesh file"
             )
 
     notes = [*_describe_section_changes(file, old, new), *_describe_losses(other_nodes, old, new)]
+    # Also name the nodes that weren't checked. A member counts if it is in the mesh, or may come back by itself.
     members_without_login = census.list_others(other_nodes.values(), session.hosts)
-    unchecked = silent_nodes + [str(member.name) for member in members_without_login if member.is_expected]
+    unchecked = failed_nodes + [str(member.name) for member in members_without_login if member.is_expected]
     if unchecked:
         notes.append(f"Could not ask {abbreviate_list(unchecked)} whether a rule allows {old} but not {new}.")
     return notes
 
 
-def _is_on_the_way(host: Host, *, to: Host) -> bool:
-    """Return whether our login `to` another host starts at `host`, because that is this computer or its jump host. The
-    other's rules then judge the login by the name of `host`."""
+def _is_source_of_login(host: Host, *, to: Host) -> bool:
+    """Return whether our ssh connection to the host `to` comes from `host`, because `host` is this computer or a jump
+    host on the way. The access rules of `to` then judge the connection by the name of `host`."""
     proxy_words = re.split(r"[^\w.-]+", to.proxy)
     return host.login.is_local or host.name in proxy_words or host.login.host in proxy_words
 
@@ -78,16 +81,17 @@ def _describe_section_changes(file: MeshFile, old: str, new: str) -> Iterator[st
 def _describe_losses(other_nodes: Mapping[str, Running], old: str, new: str) -> Iterator[str]:
     """Yield a note for each port that the other nodes' rules open to the old name but not to the new one. A last note
     lists the nodes that only trust the old name as a gateway."""
-    routed_nodes = []
+    nodes_losing_gateway = []
     for name, node in other_nodes.items():
         policy = Policy.of(Settings().with_values({"allow": node.allow, "accept-routes": node.accept_routes or ""}))
         for target in policy.list_targets(FromNode(old)):
             if not policy.allows(FromNode(new), target):
                 yield f"{new} loses {target} on {name}."
 
-        subnets = [route.network.network_address for route in policy.accepted]
-        if any(policy.accepts(subnet, via=old) and not policy.accepts(subnet, via=new) for subnet in subnets):
-            routed_nodes.append(name)
+        # Each subnet in accept-routes is represented by its first address.
+        addresses = [route.network.network_address for route in policy.accepted]
+        if any(policy.accepts(address, via=old) and not policy.accepts(address, via=new) for address in addresses):
+            nodes_losing_gateway.append(name)
 
-    if routed_nodes:
-        yield f"{new} is no gateway for {abbreviate_list(routed_nodes)}, whose accept-routes name {old}."
+    if nodes_losing_gateway:
+        yield f"{new} is no gateway for {abbreviate_list(nodes_losing_gateway)}, whose accept-routes name {old}."

@@ -38,19 +38,21 @@ def make_plan(
     A node that objects is set aside in the session. With `only_reads`, the nodes give shorter answers, which suffice to
     show the plan but not to carry it out. Raises CommandError if an assertion in the file matches no node.
     """
-    # Any node may know of a guest's revocation.
+    # If the mesh has guests, ask all nodes and not just the selected ones, since any may know of a guest's revocation.
     asked = list(session.hosts if file.inventory.guest_nets else selection.logins)
     if only_reads:
         facts = read_all_facts(session, file.inventory, asked)
     else:
         facts = session.survey(asked, with_statements=True)
-    facts |= session.survey_failed(asked)
-    fleet = add_paths(session, survey(project, session, file, selection, facts))
-    fleet = add_public_addresses(session, fleet)
+    facts |= session.survey_failed(asked)  # what root can read on a node whose agent fails, to take access away there
+    fleet = survey(project, session, file, selection, facts)
+    fleet = add_paths(session, fleet)  # the paths of our logins, for the lock-out guard
+    fleet = add_public_addresses(session, fleet)  # for the exit nodes' filters
 
     plan = diff(fleet, chosen, scope)
-    # If a node has failed, an assertion may be right after all, and name a member that only this node knows. It then
-    # remains an obstacle, but the run can still take access away.
+    # An assertion in the file is *idle* if it matches no node, which ends the command. But if a node has failed, the
+    # assertion may name a member that only this node knows. We then go on, and it remains one of the plan's obstacles,
+    # which forbid any change except taking access away.
     for finding in plan.obstacles:
         if finding.check == IDLE_ASSERTION and not fleet.failures:
             raise CommandError(finding.text)
@@ -69,7 +71,8 @@ def review(session: Session, plan: Plan) -> Plan:
     """
     fleet = plan.fleet
     for name in plan.requests:
-        # Without any owners, a host may get its settings before it joins.
+        # `outsiders` has an error for each host that isn't a node of this mesh. That is only a failure if the mesh has
+        # owners, since a host may otherwise get its settings before it joins.
         if name in fleet.outsiders and fleet.inventory.owners and name not in session.failures:
             session.add_failure(name, HostError(fleet.outsiders[name]))
     for name, lockouts in plan.lockouts.items():
@@ -78,22 +81,25 @@ def review(session: Session, plan: Plan) -> Plan:
     def ask(host: Host) -> protocol.Plan:
         """Return the node's review of its new settings. Raises HostError if it has settings that we can't read."""
         answer = host.ask(plan.requests[host.name], protocol.Plan, TEST_TIMEOUT_S)
-        present = Settings(dict(answer.present))
-        # Rules that we can't read may be replaced, but not simply dropped.
-        drops_unread_rules = present.is_invalid("allow") and not plan.file.select_policy(host.name).is_filtering
-        if drops_unread_rules or any(variable not in BY_VARIABLE for variable in present):
+        old_settings = Settings(dict(answer.present))  # the node's current values of the settings that would change
+        has_unknown_setting = any(variable not in BY_VARIABLE for variable in old_settings)
+        # Access rules that we can't read may be replaced by the file's, but not dropped because the file has none.
+        drops_unread_rules = old_settings.is_invalid("allow") and not plan.file.select_policy(host.name).is_filtering
+        if drops_unread_rules or has_unknown_setting:
             raise HostError(UNREADABLE_SETTINGS)
         return answer
 
     answers = session.each("planning", ask, plan.requests)
 
-    # The digest is for the change as the node sees it now, so that is the one to show. Its new values are the file's,
-    # whatever the node says.
+    # Each answer has a digest of the change as the node sees it now, and the node wants that digest back when it gets
+    # its settings. So the plan must show that very change, and takes the old values from the answer instead of from the
+    # survey. The new values are always the file's, whatever the node says.
     nodes = {}
     for name, answer in answers.items():
-        values = dict(plan.requests[name].values)
-        present = dict(answer.present)
-        changes = [Change(BY_VARIABLE[variable], old, values.get(variable, "")) for variable, old in present.items()]
+        new_values = dict(plan.requests[name].values)
+        changes = []
+        for variable, old_value in dict(answer.present).items():
+            changes.append(Change(BY_VARIABLE[variable], old_value, new_values.get(variable, "")))
         if changes:
             nodes[name] = NodeChange.of(fleet.facts[name].saved_settings, changes)
 

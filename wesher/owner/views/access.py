@@ -1,7 +1,8 @@
 """The answer of `wesher-owner access`: a row for each rule in force, with the nodes and guests that it lets through.
 
-A *destination* is a node whose rules are shown, and a *source* is a node or guest that might connect to it. A guest's
-`reach` is the list of networks to which its hub forwards its packets.
+A `Destination` is a node whose rules are shown, and a *source* is a node or guest that might connect to it. A rule can
+have a `destination` as well, which is the network that it is limited to. A *label* is the text under which the table
+shows a device. A guest's `reach` is the list of networks to which its hub forwards its packets.
 """
 
 from __future__ import annotations
@@ -33,15 +34,22 @@ _MAX_NAMES: Final = 400  # in one cell
 
 
 class Permission(NamedTuple):
-    """Whom one access rule of a node admits, and to what. The fields are those of --json."""
+    """Whom one access rule of a node admits, and to what. The fields are those of --json.
+
+    destination   the network that the rule is limited to, or None if it opens the node itself and its `subnets`
+    ports         the ports that the rule opens, or None for all
+    rule          the names in the rule. It is None if the node has no rules, and "none" if they admit nobody.
+    admits        the labels of the devices that the rule lets through
+    unrouted      the nodes that the rule names, but that have no route to its `destination` or to the `subnets`
+    """
 
     node: str
     destination: str | None
     ports: str | None
-    rule: str | None  # None if the node has no rules, and "none" if they admit nobody
+    rule: str | None
     admits: Sequence[str]
-    subnets: Sequence[str]  # that a rule without a destination opens too
-    unrouted: Sequence[str] = ()  # the nodes that it names, but that have no route to its destination or `subnets`
+    subnets: Sequence[str]
+    unrouted: Sequence[str] = ()
 
     @property
     def row(self) -> tuple[str, ...]:
@@ -78,8 +86,8 @@ def list_destinations(fleet: Fleet) -> list[Destination]:
     """Return the nodes whose rules `access` shows: those that the user has chosen, and then the members without a
     login.
 
-    A node whose rules are unknown is left out. The nodes of one token become a single destination if they have the same
-    rules.
+    A node is left out if we don't know the policy that it runs with (`in_force`). The nodes that have joined with the
+    same token become a single destination if they have the same policy.
     """
     destinations = []
     for name in fleet.chosen:
@@ -87,12 +95,13 @@ def list_destinations(fleet: Fleet) -> list[Destination]:
         if node and node.in_force:
             destinations.append(Destination(name, node.in_force, [node]))
 
-    groups: dict[str, dict[Policy, list[NodeState]]] = {}
-    for state in fleet.members:
-        node = fleet.nodes[state.name]
+    # A member's label is the pattern of its token, such as `web*`, or else its own name.
+    nodes_by_label: dict[str, dict[Policy, list[NodeState]]] = {}
+    for member in fleet.members:
+        node = fleet.nodes[member.name]
         if node.in_force:
-            groups.setdefault(state.label, {}).setdefault(node.in_force, []).append(node)
-    for label, nodes_by_policy in groups.items():
+            nodes_by_label.setdefault(member.label, {}).setdefault(node.in_force, []).append(node)
+    for label, nodes_by_policy in nodes_by_label.items():
         for policy, nodes in nodes_by_policy.items():
             is_token = label.endswith("*")
             examples = f" ({abbreviate_list([Name(node.name) for node in nodes], 3)})" if is_token else ""
@@ -103,26 +112,29 @@ def list_destinations(fleet: Fleet) -> list[Destination]:
 class AccessView:
     """Collects the rows of the table, and a sentence for each port that the user has asked about.
 
-    `word` is the value of --from, or "" without that option, and `patterns` are the names that it stands for. Only the
-    devices that match those are shown as sources.
+    `from_option` is the value of --from, or "" without that option, and `patterns` are the names that it stands for.
+    The devices that match the patterns are *selected*, and only they are shown as sources.
     """
 
-    def __init__(self, fleet: Fleet, word: str, patterns: Sequence[str]) -> None:
+    def __init__(self, fleet: Fleet, from_option: str, patterns: Sequence[str]) -> None:
         self._fleet = fleet
-        self._word = word
-        self._patterns = PatternIndex([(patterns, True)])
+        self._from_option = from_option
+        self._patterns = PatternIndex([(patterns, True)])  # `find(name)` is empty unless the device is selected
         self._access = Access(fleet)
         self._groups = GroupNames(fleet.inventory)
-        self._guests = [served for served in fleet.guests if self._patterns.find(served.guest.name.raw)]
-        self._exits = ExitView(fleet.facts, self._guests)
+        self._selected_guests = [served for served in fleet.guests if self._patterns.find(served.guest.name.raw)]
+        self._exits = ExitView(fleet.facts, self._selected_guests)
 
         self._destinations: list[Destination] = []
         self._permissions: list[Permission] = []
-        self._answers: list[str] = []
-        self._guest_labels: dict[tuple[object, ...], list[str]] = {}
+        self._answers: list[str] = []  # the sentences about single ports
+        self._guest_labels: dict[tuple[object, ...], list[str]] = {}  # the cache of `_label_guests`
 
     def add(self, destination: Destination, ports: Sequence[int | None]) -> None:
-        """Add who can reach these ports of the destination. None stands for all of them."""
+        """Add the rows for the rules that open these `ports` of the destination, and a sentence about each port.
+
+        None among the `ports` stands for all ports. It adds a row for every rule, but no sentence.
+        """
         self._destinations.append(destination)
         # If a hub has failed, its guests are missing, and a port could wrongly be called closed.
         knows_all_guests = self._fleet.failures.keys().isdisjoint(self._fleet.inventory.guest_nets)
@@ -143,16 +155,19 @@ class AccessView:
         it names none of the selected devices.
         """
         policy = destination.policy
-        node = destination.nodes[0]
-        if not policy.grants and not port and not self._word:  # it admits nobody, which deserves a row too
+        node = destination.nodes[0]  # it stands for all of them, since they share the policy
+        if not policy.grants and not port and not self._from_option:  # it admits nobody, which deserves a row too
             yield Permission(destination.label, None, None, "none", admits=[], subnets=[])
 
         addresses = [ip_network(node.address) for node in destination.nodes if node.address]
-        known_peers = self._label_known_peers(node.name)
+        peer_labels = self._label_known_peers(node.name)
         for admission in self._access.list_admissions(node.name, policy):
-            target = admission.grant.target
-            if port and not (target.applies_to(locate(node, policy)) and target.intersect(Target.at(port))):
-                continue
+            # An admission is one rule (`grant`) with the nodes and guests that it names.
+            target = admission.grant.target  # the ports and the network that the rule opens
+            if port:
+                opens_node_itself = target.applies_to(locate(node, policy))
+                if not opens_node_itself or not target.intersect(Target.at(port)):
+                    continue
 
             # A rule without a destination opens the whole node, and the subnets behind it. A question about one port
             # concerns the node alone.
@@ -161,19 +176,20 @@ class AccessView:
                 subnets = drop_guest_nets(policy.subnets, self._fleet.inventory)
 
             # A rule for a subnet is of no use to a node that has no route there, so such nodes are listed separately.
-            peers = self._label_peers(admission.nodes, destination, known_peers)
-            routed_subnets = [target.destination] if target.destination and not port else subnets
+            source_labels = self._select_sources(admission.nodes, destination, peer_labels)
+            subnets_needing_route = [target.destination] if target.destination and not port else subnets
             unrouted = {}
-            if routed_subnets:
-                unrouted = {name: peers[name] for name in peers if self._lacks_route(name, destination, routed_subnets)}
-            if target.destination is None:  # they still reach the node itself
-                admitted = list(peers.values())
+            for name, label in source_labels.items():
+                if subnets_needing_route and self._lacks_route(name, destination, subnets_needing_route):
+                    unrouted[name] = label
+            if target.destination is None:  # even the unrouted nodes reach the node itself
+                admitted = list(source_labels.values())
             else:
-                admitted = [label for name, label in peers.items() if name not in unrouted]
+                admitted = [label for name, label in source_labels.items() if name not in unrouted]
 
             opened_networks = [target.destination] if target.destination else [*addresses, *subnets]
             admitted += self._label_guests(admission, node.name, opened_networks)
-            if self._word and not admitted and not unrouted:
+            if self._from_option and not admitted and not unrouted:
                 continue
 
             yield Permission(
@@ -204,16 +220,20 @@ class AccessView:
         the gap.
         """
         node = self._fleet.running.get(name)
-        if node is None or (node.omitted_members and not node.members and not node.unsigned):
+        if node is None:
+            return self._labels_of_all_nodes
+        if node.omitted_members and not node.members and not node.unsigned:  # its brief answer names nobody
             return self._labels_of_all_nodes
 
-        # Anyone with the cluster key can join under a name in `unsigned`, so show what that would give access to.
+        # The setting `unsigned` lists the names that the node admits without an approval. Anyone with the cluster key
+        # can join under such a name, so show it as a source even if no member has it now.
         members = {name: Member(name=Name(name), state="left") for name in list_unsigned_names(node.unsigned)}
         members |= {member.name.raw: member for member in node.members}
         own_labels = self._label_members(members.values())
         if not node.omitted_members:
             return own_labels
-        return {name: label for name, label in self._labels_of_all_nodes.items() if name not in members} | own_labels
+        omitted_labels = {name: label for name, label in self._labels_of_all_nodes.items() if name not in members}
+        return omitted_labels | own_labels
 
     def _label_members(self, members: Collection[Member]) -> dict[str, str]:
         """Return a label such as `web1` or `web1 (not approved)` for each member that is selected as a source, by its
@@ -224,34 +244,39 @@ class AccessView:
         labels = {}
         for member in members:
             if member.state != "revoked" and self._patterns.find(member.name.raw):
+                # `signer` is the owner who has approved the member. An "absent" node is one that we expect but that
+                # isn't in the mesh, so its lack of a signer says nothing.
                 is_unapproved = self._fleet.inventory.owners and not member.signer and member.state != "absent"
                 labels[member.name.raw] = f"{member.name} (not approved)" if is_unapproved else str(member.name)
         return labels
 
-    def _label_peers(self, names: Sequence[str], destination: Destination, peers: Mapping[str, str]) -> dict[str, str]:
-        """Return the labels of the nodes that a rule admits (`names`) and that the destination has among its `peers`.
+    def _select_sources(
+        self, admitted_names: Sequence[str], destination: Destination, peer_labels: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Return the labels of the destination's peers that a rule admits, by their names.
 
-        A single node is never listed as its own source, but the nodes of a token can reach each other.
+        A destination that is a single node isn't listed as its own source. If it consists of several nodes that share a
+        token, they are listed, because they can reach each other.
         """
         own_name = destination.nodes[0].name if len(destination.nodes) == 1 else None
-        return {name: peers[name] for name in names if name in peers and name != own_name}
+        return {name: peer_labels[name] for name in admitted_names if name in peer_labels and name != own_name}
 
     def _label_guests(self, admission: Admission, node: str, opened_networks: Sequence[Network]) -> list[str]:
         """Return a label such as `bob (guest of hub1)` for each selected guest that can use one of the `node`'s rules.
 
         The rule must admit the guest, and its hub must forward its packets to one of the `opened_networks`.
         """
-        routed_reaches = set()
+        useful_reaches = set()  # those that lead to any of the opened networks
         for reach in self._reaches:
             if any(network.overlaps(opened) for network in reach for opened in opened_networks):
-                routed_reaches.add(reach)
+                useful_reaches.add(reach)
 
-        # Nodes that have the same policy share their admissions, and usually the answer.
-        key = id(admission), frozenset(routed_reaches)
+        # Cache the labels, because nodes with the same policy share one Admission object, and usually get the same.
+        key = id(admission), frozenset(useful_reaches)
         if key not in self._guest_labels:
             labels = []
             for hub, guest in admission.guests:
-                if guest.reach in routed_reaches and self._patterns.find(guest.name.raw):
+                if guest.reach in useful_reaches and self._patterns.find(guest.name.raw):
                     labels.append(f"{guest.name} (its own guest)" if hub == node else f"{guest.name} (guest of {hub})")
             self._guest_labels[key] = labels
         return self._guest_labels[key]
@@ -259,7 +284,7 @@ class AccessView:
     @cached_property
     def _reaches(self) -> Collection[tuple[Network, ...]]:
         """The distinct values of `reach` among the selected guests. Many share one, which is then only tested once."""
-        return {served.guest.reach for served in self._guests}
+        return {served.guest.reach for served in self._selected_guests}
 
     def _describe_port(self, destination: Destination, port: int, permissions: Sequence[Permission]) -> str:
         """Return a sentence that says who can reach one port."""
@@ -270,8 +295,9 @@ class AccessView:
         names = dict.fromkeys(name for permission in permissions for name in permission.admits)
         admitted = abbreviate_list(list(names), _MAX_NAMES)
         if not admitted:
-            return f"{subject} is closed to {self._word or 'all other nodes'}."
+            return f"{subject} is closed to {self._from_option or 'all other nodes'}."
 
+        # The rules admit somebody, but the host's own firewalls (`ingress`) may still drop the connection.
         facts = self._fleet.facts.get(destination.label)
         if facts and facts.ingress and (dropping := facts.ingress.list_dropping(port)):
             return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
@@ -299,10 +325,11 @@ class AccessView:
         # If --from has selected no rule at all, say so instead of printing nothing.
         parts: list[terminal.Shown] = list(self._answers)
         is_all_closed = not self._permissions and not self._fleet.failures  # a node that has failed may have open ports
-        if not parts and self._word and self._destinations and is_all_closed:
+        if not parts and self._from_option and self._destinations and is_all_closed:
             labels = abbreviate_list([destination.label for destination in self._destinations])
-            place = " in the mesh" if any(served.guest.has_exit for served in self._guests) else ""
-            parts.append(f"No port of {labels} is open to {self._word}{place}.")
+            # A guest with an exit node may still reach ports at the nodes' public addresses.
+            place = " in the mesh" if any(served.guest.has_exit for served in self._selected_guests) else ""
+            parts.append(f"No port of {labels} is open to {self._from_option}{place}.")
         if parts and self._permissions:
             parts.append("")
 
@@ -314,6 +341,7 @@ class AccessView:
         if exit_rows := [access.row for access in self._exits.list_access(names)]:
             parts += ["", terminal.Table(("NODE", "PUBLIC ADDRESS", "PORTS", "THROUGH", "OPEN TO"), exit_rows)]
 
+        # The notes warn where an exit node lets guests bypass a node's rules, which is moot for a wide open node.
         filtering = [destination for destination in self._destinations if not destination.policy.is_wide_open]
         filtering_names = [name for destination in filtering for name in destination.names]
         notes = [*self._exits.list_notes(filtering_names, self._fleet.inventory), *self._list_guest_notes()]
@@ -325,8 +353,8 @@ class AccessView:
         """Yield the notes about each hub's guests: when their access expires, and that root on the hub can pose as
         them."""
         inventory = self._fleet.inventory
-        for hub in dict.fromkeys((*inventory.guest_nets, *(served.via for served in self._guests))):
-            guests = [served.guest for served in self._guests if served.via == hub]
+        for hub in dict.fromkeys((*inventory.guest_nets, *(served.via for served in self._selected_guests))):
+            guests = [served.guest for served in self._selected_guests if served.via == hub]
             if expired := [guest.name for guest in guests if guest.is_expired]:
                 yield f"The access of {abbreviate_list(expired, _MAX_NAMES)} has expired."
             for guest in guests[:_MAX_NAMES]:
@@ -347,10 +375,13 @@ def show_caveats(fleet: Fleet) -> None:
     chosen_facts = {name: fleet.facts[name] for name in fleet.chosen if name in fleet.running}
     for name, facts in chosen_facts.items():
         node = fleet.running[name]
-        if text := find_deviations(fleet.inventory, name, node).get("unsigned"):
+        warnings_by_setting = find_deviations(fleet.inventory, name, node)
+        if text := warnings_by_setting.get("unsigned"):  # that setting lists the names that need no approval
             terminal.warn(text)
-        if node.guests and not {"guests", "accept-routes"}.isdisjoint(list_setting_drift(fleet.file, facts)):
-            terminal.warn(f"the guests of {name}, or their gateways, differ from the file; see: wesher-owner plan")
+        if node.guests:
+            differing_settings = list_setting_drift(fleet.file, facts)
+            if "guests" in differing_settings or "accept-routes" in differing_settings:
+                terminal.warn(f"the guests of {name}, or their gateways, differ from the file; see: wesher-owner plan")
 
     for hub in fleet.inventory.guest_nets:
         if hub in fleet.facts and (text := find_expiry_problem(fleet.inventory, fleet.facts[hub])):

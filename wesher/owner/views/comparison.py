@@ -32,9 +32,12 @@ def compare_resets(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
     for label, pattern in list_kinds_of_node(old, new).items():
         before = old.select_written(pattern)
         after = new.select_written(pattern)
+        # Settings are keyed by their environment variables. Look at those that only one of the files mentions.
         for variable in sorted(before.keys() ^ after.keys()):
-            if not before.get(variable) and not after.get(variable):
-                labels_by_reset.setdefault((variable, variable in after), []).append(label)
+            is_reset = not before.get(variable) and not after.get(variable)
+            is_added = variable in after
+            if is_reset:
+                labels_by_reset.setdefault((variable, is_added), []).append(label)
 
     for (variable, is_added), labels in labels_by_reset.items():
         what = f"{BY_VARIABLE[variable].name} of {', '.join(labels)}"
