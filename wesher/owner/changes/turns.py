@@ -37,10 +37,11 @@ def list_redundant_groups(nodes: Iterable[Facts]) -> list[set[str]]:
 
 
 def _is_relay(settings: Mapping[str, str]) -> bool:
-    """Return whether the settings let a node forward other nodes' packets."""
+    """Return whether a node's saved settings let it forward other nodes' packets."""
     try:
         return allows_relaying(settings)
-    except ValueError:  # the node isn't running with these settings, so it may be one
+    except ValueError:
+        # The saved settings are invalid, so the node must be running with others. To be safe, count it as a relay.
         return True
 
 

@@ -1,4 +1,8 @@
-"""What the running nodes say about the mesh's owners and members, and how that compares with the mesh file."""
+"""What the running nodes say about the mesh's owners and members, and how that compares with the mesh file.
+
+A *Go node* runs the original wesher, which is written in Go, and can't be approved. A node with owners only
+admits it if its setting `unsigned`, the list of names that need no approval, has the Go node's name or is "all".
+"""
 
 from __future__ import annotations
 
@@ -35,15 +39,19 @@ def list_running(facts: Mapping[str, Facts | None]) -> dict[str, Running]:
 def list_members(node: Running) -> list[Member]:
     """Return a node's member list, without the placeholders for the addresses that it has been told to join.
 
-    It lists those while it is alone or waits for its approval, often with an address for a name. In a mesh with owners,
-    they are the entries without a key.
+    A node lists such placeholders while it is alone or waits for its approval, often with an address for a name. They
+    have no public key, but that only tells them from real members where members need an owner's approval. Elsewhere,
+    the whole list is returned.
     """
     if not node.owners or node.unsigned == "all":
         return list(node.members)
-    return [member for member in node.members if member.public_key or (node.is_approved and not _is_contact(member))]
+    if not node.is_approved:
+        return [member for member in node.members if member.public_key]
+    # An approved node has joined the mesh, so an entry without a key counts too, unless nobody has answered from there.
+    return [member for member in node.members if member.public_key or not _is_placeholder(member)]
 
 
-def _is_contact(member: Member) -> bool:
+def _is_placeholder(member: Member) -> bool:
     """Return whether an entry only stands for an address to join, from which no node has ever answered."""
     return member.state == "failed" and member.address is None and member.version is None
 
@@ -138,11 +146,11 @@ def describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) 
 
 
 def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
-    """Return the names that may be in `unsigned`: those of the Go nodes that the `nodes` still know.
+    """Return the names that a node may safely keep in `unsigned`: those of the Go nodes that the `nodes` still know.
 
-    A Go node runs the original wesher, and can't be approved. Anyone with the cluster key can pose as one, under the
-    name of another device. If that name got into `unsigned`, they would gain that device's access. So the names of
-    logins, guests and approved nodes are left out. Access rules ignore case, and so does this comparison.
+    Anyone with the cluster key can pose as a Go node, under the name of another device. If that name got into
+    `unsigned`, they would gain that device's access. So the names of logins, guests and approved nodes are left out.
+    Access rules ignore case, and so does this comparison.
     """
     reserved_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
     for node in nodes:
@@ -159,14 +167,16 @@ def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
 
 def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> str:
     """Return the arguments of `wesher set` that remove all but the `go_names` from a node's setting `unsigned`, or ""
-    if there is nothing to remove. That setting lists the nodes that are admitted without an approval.
+    if there is nothing to remove.
 
-    The arguments never add a name, because a node has supplied both lists. They include --force, since the change may
-    well cut off a node that has taken one of the names.
+    Both lists come from nodes, which may be hostile, so the arguments only ever remove names. They include --force,
+    because the change may well cut off a member that has taken one of those names.
     """
     surplus = [name for name in unsigned if name not in go_names]
     if not surplus:
         return ""
+
+    # Empty the whole setting if no name is to stay, or if a surplus name wouldn't be safe to paste into a shell.
     has_go_name = len(surplus) < len(unsigned)
     if has_go_name and all(_HOST_NAME.fullmatch(name) for name in surplus):
         return f"--force unsigned-={','.join(surplus)}"

@@ -1,4 +1,8 @@
-"""The subnets that the mesh file routes into its guests' tunnels, and the rules that no route leads to."""
+"""Which subnets the mesh file routes into its guests' tunnels, and where it lacks a route that a guest needs.
+
+A guest's packets go to its hub, and from there to a gateway of the subnet, whose access rules decide whether they get
+in. The gateway *advertises* the subnet (`routes`), and the hub must *accept* it (`accept-routes`) or be a gateway too.
+"""
 
 from __future__ import annotations
 
@@ -13,30 +17,34 @@ from wesher.common.wording.text import abbreviate_list
 
 
 def list_reach(file: MeshFile, hub: str) -> tuple[Network, ...]:
-    """Return the networks that a hub can take its guests to: the overlay net first, and then the hub's subnets.
+    """Return the networks that a hub can take its guests to: the overlay net first, and then the subnets that the hub
+    advertises or accepts.
 
-    They only come from the file, because a hostile node could otherwise attract a device's other traffic.
+    They come from the file and not from the nodes, because a hostile node could otherwise claim any network, and so
+    attract a device's other traffic.
     """
     net = file.inventory.net
     if net is None:
         return ()
-    subnets = [subnet for subnet in file.select_subnets(hub) if subnet[0] not in net]
+    # A subnet inside the overlay net needs no route of its own.
+    subnets = [subnet for subnet in file.select_subnets(hub) if subnet.network_address not in net]
     return (net, *subnets)
 
 
 def select_guest_routes(file: MeshFile, hub: str) -> dict[str, tuple[Network, ...]]:
     """Return the networks that each of the hub's guests should send through its tunnel, by the guest's name.
 
-    They are the whole overlay net, and the subnets in which the file gives the guest any right. Routing another would
-    cut the device off from a home network with the same addresses, and expose a gateway that the file doesn't describe.
+    They are the whole overlay net, and each subnet whose gateways let that guest reach anything. Routing any other
+    subnet would cut the device off from a home network with the same addresses, and could let it in through a gateway
+    whose rules the file doesn't describe.
     """
     overlay_net, *subnets = list_reach(file, hub)
     routes = {name: [overlay_net] for name in file.inventory.list_guests_of(hub)}
 
     for subnet in subnets:
-        entrances = _list_entrances(file, hub, subnet)
+        gateway_policies = _list_gateway_policies(file, hub, subnet)
         for name, networks in routes.items():
-            if any(policy.admits(FromGuest(name)) for policy in entrances):
+            if any(policy.admits(FromGuest(name)) for policy in gateway_policies):
                 networks.append(subnet)
     return {name: tuple(networks) for name, networks in routes.items()}
 
@@ -52,7 +60,7 @@ def describe_new_subnets(
         if any(contains(old, subnet) for old in old_routes):
             continue
         targets = []
-        for policy in _list_entrances(file, hub, subnet):
+        for policy in _list_gateway_policies(file, hub, subnet):
             targets += policy.list_targets(FromGuest(guest))
         yield from map(str, dict.fromkeys(targets))
 
@@ -66,19 +74,24 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
         if not guests:
             continue
 
-        for subnet in list_reach(file, hub)[1:]:
+        # The hub has a route to a subnet that no gateway advertises.
+        for subnet in list_reach(file, hub)[1:]:  # the first is the overlay net
             if not list_gateways(file, subnet):
                 yield (
                     f"the guests of {hub} cannot reach {subnet}, because the file has no gateway for it; if there is "
                     f'one, add routes = ["{subnet}"] and its rules to that node\'s section'
                 )
 
+        # A gateway opens its subnet to a guest, but the hub doesn't accept that subnet.
         for subnet in file.advertised_subnets:
-            if _list_entrances(file, hub, subnet):
+            if _list_gateway_policies(file, hub, subnet):  # the hub has a route there
                 continue
             gateways = list_gateways(file, subnet)
             policies = [file.select_policy(gateway) for gateway in gateways]
-            stranded = [name for name in guests if any(_names_subnet(policy, name, subnet) for policy in policies)]
+            stranded = []
+            for name in guests:
+                if any(_has_rule_into_subnet(policy, name, subnet) for policy in policies):
+                    stranded.append(name)
             if stranded:
                 yield (
                     f"the rules open {subnet} to {abbreviate_list(stranded)} in vain, because {hub} has no route to "
@@ -86,11 +99,11 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
                 )
 
 
-def _names_subnet(policy: Policy, guest: str, subnet: Network) -> bool:
-    """Return whether a rule names both the guest and a destination in `subnet`, and so is useless without a route
-    there.
+def _has_rule_into_subnet(policy: Policy, guest: str, subnet: Network) -> bool:
+    """Return whether a gateway's `policy` has a rule that names both the guest and a destination in `subnet`.
 
-    Other rules aren't: one without a destination also opens the gateway itself, and one for `*` also admits nodes.
+    Such a rule is useless unless the guest has a route there. Two other kinds of rule don't count, because they have a
+    use anyway: a rule without a destination also opens the gateway itself, and a rule for `*` also admits nodes.
     """
     destinations = [
         grant.target.destination for grant in policy.list_grants(FromGuest(guest)) if "*" not in grant.names
@@ -99,7 +112,7 @@ def _names_subnet(policy: Policy, guest: str, subnet: Network) -> bool:
 
 
 def list_gateways(file: MeshFile, subnet: Network) -> list[str]:
-    """Return the names and patterns of the nodes to which the file gives a route into `subnet`."""
+    """Return the names and patterns of the nodes that, according to the file, advertise any part of `subnet`."""
     gateways: list[str] = []
     for advertised, patterns in file.advertised_subnets.items():
         if advertised.overlaps(subnet):
@@ -111,19 +124,23 @@ def name_gateways(file: MeshFile, subnet: Network) -> str:
     """Return the file's gateways of `subnet` in the form that `accept-routes` takes, such as `gw1+gw2`, or "" if it has
     none.
 
-    If the file has both `gw*` and `gw1`, only the name is returned, so that no future node is trusted in advance.
+    A gateway may be a name or a pattern. A pattern such as `gw*` is left out if it matches one of the names, such as
+    `gw1`, because it would also trust any future node that it matches.
     """
     gateways = list_gateways(file, subnet)
     names = [gateway for gateway in gateways if not gateway.endswith("*")]
-    patterns = [gateway for gateway in gateways if not any(matches([gateway], name) for name in names)]
+    patterns = []
+    for gateway in gateways:
+        if gateway.endswith("*") and not any(matches([gateway], name) for name in names):
+            patterns.append(gateway)
     return "+".join((*names, *patterns))
 
 
-def _list_entrances(file: MeshFile, hub: str, subnet: Network) -> list[Policy]:
+def _list_gateway_policies(file: MeshFile, hub: str, subnet: Network) -> list[Policy]:
     """Return the policy of each gateway through which the hub's guests would enter `subnet`, reduced to its rules for
     that subnet. The list is empty if the hub has no route there."""
     hub_policy = file.select_policy(hub)
-    if subnet in hub_policy.subnets:  # the hub then asks no other gateway
+    if subnet in hub_policy.subnets:  # the hub is a gateway of the subnet itself, and so uses no other
         return [hub_policy.restrict_to(subnet)]
 
     gateways = [gateway for gateway in list_gateways(file, subnet) if hub_policy.may_route(subnet, gateway)]

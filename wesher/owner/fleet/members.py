@@ -1,7 +1,11 @@
 """Whether the mesh file is in force on the members that have no login: laptops, instances and pods.
 
-Such a member reports a digest of its rules (survey/inquiry.py). No third node can answer for it, but the member or the
-asking node could lie, so this finds a machine that was forgotten, and not one that is hostile.
+Such a member reports a digest of its rules (survey/inquiry.py). We can't reach it ourselves, so a node with a login
+asks it for us. No third node can answer for it, but the member or the asking node could lie, so this finds a machine
+that was forgotten, and not one that is hostile.
+
+A member is *wide open* if every node can reach all of its ports, as when it has no access rules. Its setting `unsigned`
+lists the names that it admits without an approval, which is meant for *Go nodes*, those that run the original wesher.
 """
 
 from __future__ import annotations
@@ -72,8 +76,11 @@ class MemberState:
     def label(self) -> str:
         """The name under which tables group the member: the pattern of the token that has admitted it, such as `web*`,
         or else its own name. It is safe to show."""
-        token = self.member.token
-        return f"{Name(token.raw[:-1])}*" if token else str(self.member.name)
+        pattern = self.member.token
+        if not pattern:
+            return str(self.member.name)
+        prefix = Name(pattern.raw[:-1])  # a Name is escaped when it is shown, so the final `*` stays outside
+        return f"{prefix}*"
 
     @property
     def is_doubtful(self) -> bool:
@@ -96,12 +103,13 @@ class MemberState:
         A member only reports a hash of its rules. So we know them in two cases: the hash equals that of the file's
         rules, or the member says that it is wide open, which means that it has none.
         """
-        # With a different `unsigned`, a stranger might use a name in the rules. With different `accept-routes`, a
-        # stranger might use a guest's address.
+        # The right rules aren't enough to tell who gets in. With a different `unsigned`, a stranger might use a name in
+        # the rules. With different `accept-routes`, a stranger might use a guest's address.
         follows_file = self.silence is None and {"allow", "unsigned", "accept-routes"}.isdisjoint(self.drift)
         if not follows_file and self.verdict is not Verdict.WIDE_OPEN:
             return None
 
+        # Start from the file's settings, and overwrite those in which the member is known to have other values.
         settings = file.select(self.name).with_values({"routes": ",".join(map(str, self.member.subnets))})
         if self.reported is not None:
             settings = settings.with_values({"accept-routes": describe_value(_read_accepted(self.reported))})
@@ -137,8 +145,9 @@ class MemberJudge:
         self._waived = waived
         self._go_names = census.list_go_names(nodes, inventory)
         self.has_owner = bool(inventory.owners) or any(node.owners for node in nodes)
-        # An owner that any node lacks may have been removed, so no fix must bring them back.
-        self._current_owners = census.list_unanimous_owners(inventory.owners, nodes)
+        # A member is only expected to have those of the file's owners that all the `nodes` have. Any other may have
+        # been removed since this copy of the file was made, and we must not suggest adding them again.
+        self._expected_owners = census.list_unanimous_owners(inventory.owners, nodes)
 
     def assess(self, member: Member, answer: AskedMember | None) -> MemberState:
         """Compare a member's `answer` about its rules and owners with the file. The answer is None if none has
@@ -155,11 +164,12 @@ class MemberJudge:
             return MemberState(member, Verdict.UNKNOWN, self._explain_silence(member, answer), is_waived=is_waived)
 
         reported = answer.rules
-        missing_owners = [owner for owner in self._current_owners if owner.key not in reported.owners]
+        missing_owners = [owner for owner in self._expected_owners if owner.key not in reported.owners]
         other_owners = []
-        if inventory.owners:  # a file without any has no say in this
+        if inventory.owners:  # a file that lists no owners doesn't restrict who they are
             other_owners = [key for key in reported.owners if key not in inventory.owner_keys]
-        unsigned_fix = census.make_unsigned_fix([name.raw for name in reported.unsigned], self._go_names)
+        unsigned_names = [unsigned_name.raw for unsigned_name in reported.unsigned]
+        unsigned_fix = census.make_unsigned_fix(unsigned_names, self._go_names)  # "" if all belong to Go nodes
 
         drift = []
         if setting := _find_differing_setting(wanted, reported):
@@ -187,11 +197,13 @@ class MemberJudge:
         )
 
     def _explain_silence(self, member: Member, answer: AskedMember | None) -> Silence:
-        """Return why a member has reported no rules. An `answer` without rules comes from the node that we had ask it,
-        and means that it is offline."""
-        if not self._nodes:
+        """Return why a member has reported no rules.
+
+        `answer` is None if nothing was heard. Otherwise it is the asking node's word that the member has gone offline.
+        """
+        if not self._nodes:  # no node is running that could have asked it
             return Silence.UNASKED
-        if member.is_go:
+        if member.is_go:  # the original wesher can't report any
             return Silence.GO
         if member.is_live and answer is None:
             return Silence.NO_ANSWER
@@ -204,13 +216,15 @@ def _find_differing_setting(wanted: Policy, reported: ReportedRules) -> str | No
     # The member reports a single digest of its rules and its guests, so a mismatch may be due to either.
     if reported.digest != digest_policy(wanted):
         has_right_rules_but_no_guests = reported.digest == digest_policy(replace(wanted, guests=()))
+        # If the member and the file both leave every port open, the rules agree, which only leaves the guests.
         are_both_wide_open = reported.is_wide_open and not wanted.is_filtering
         if has_right_rules_but_no_guests or (are_both_wide_open and reported.has_guests):
             return "guests"
         return "allow"  # we can't tell which of the two differs, so we name the rules
 
-    # Of the accepted routes, only those that lead to the member's guests are compared.
-    if _list_guest_gateways(replace(wanted, accepted=_read_accepted(reported))) != _list_guest_gateways(wanted):
+    # Only the accepted routes to guests' networks are compared, because their gateways can send in a guest's name.
+    with_reported_routes = replace(wanted, accepted=_read_accepted(reported))
+    if _list_guest_gateways(with_reported_routes) != _list_guest_gateways(wanted):
         return "accept-routes"
     return None
 

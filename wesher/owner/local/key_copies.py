@@ -1,8 +1,8 @@
-"""This computer's encrypted copies of the private keys by which guests know their serving nodes.
+"""This computer's encrypted copies of the hubs' private guest-keys.
 
-With a copy, a rebuilt or different node can take over without any device being edited. The copies lie next to the owner
-key FILE, as FILE.guest-key.ID, and only that key opens them. One in the repository would stay readable to former owners
-forever.
+With a copy, a rebuilt or different node can take over as the hub without any device being edited. The copies lie next
+to the owner key FILE, as FILE.guest-key.ID, and only that key opens them. They are kept out of the repository, where
+they would stay readable to former owners forever.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class KeyCopies:
     def has(self, public_key: bytes) -> bool:
         """Return whether there is a copy. This takes no passphrase."""
         try:
-            return os.path.getsize(self._find_path(public_key)) >= _COPY_BYTES  # a later format is longer
+            # A shorter file is incomplete. A longer one may be a copy in the format of a later wesher.
+            return os.path.getsize(self._find_path(public_key)) >= _COPY_BYTES
         except OSError:
             return False
 
@@ -82,6 +83,7 @@ class KeyCopies:
         try:
             with open(path, "rb") as file:
                 content = file.read(_COPY_BYTES)
+            # A later wesher's format would state its version as text. Latin-1 can decode any bytes for that search.
             StoredFile.GUEST_KEY_COPY.check_text(path, content.decode("latin-1"))
             secret = self.owner.derive_secret(self._make_label(public_key))
             return SecretBox(secret).decrypt(content)

@@ -38,14 +38,15 @@ class Trials:
         local = [name for name in self.plan.settable if session.hosts[name].login.is_local]
         remote = [name for name in self.plan.settable if name not in local]
 
-        # Nodes of one rank form a stage, which must have its turns before the next. Each turn is only chosen once the
-        # last is over, since nodes may have gone offline meanwhile.
+        # Nodes of equal rank form a stage, and no node may be changed ahead of an earlier stage. A turn must also spare
+        # one node of each redundant group, such as the relays. A node that has gone offline (`watch.absent`) can't be
+        # that one, so each turn is only chosen once the previous turn is over.
         waiting = sorted(remote, key=self._rank)
         turn_count = 0
         while waiting:
             stages = [list(stage) for _, stage in groupby(waiting, key=self._rank)]
-            groups = list_redundant_groups(self.plan.fleet.facts[name] for name in remote if name not in watch.absent)
-            turn = choose_turn(stages, groups, turn_count)
+            online_nodes = [self.plan.fleet.facts[name] for name in remote if name not in watch.absent]
+            turn = choose_turn(stages, list_redundant_groups(online_nodes), turn_count)
             waiting = [name for name in waiting if name not in turn]
             if present := watch.leave_out_absent(turn):
                 self._take_turn(present, watch)
@@ -67,9 +68,9 @@ class Trials:
         """Change these nodes at the same time, and test the tunnels. Raises CommandError if a node fails, or if the
         change may have broken a tunnel.
 
-        A node that loses a tunnel can't know why, so it rolls back, and counts as failed. The peer may merely have gone
-        offline at that moment, as a laptop does when it sleeps. If that explains all losses, the failed nodes get the
-        settings again.
+        A node that loses a tunnel can't know why, so it rolls back, and counts as failed. But its peer may merely have
+        gone offline at that moment, as a laptop does when it sleeps. If sleeping peers explain all the lost tunnels
+        (`losses`), the failed nodes get the settings again.
         """
         self._send_settings(turn)
         losses = watch.await_recovery(turn, self.applied)
@@ -83,7 +84,7 @@ class Trials:
             self._send_settings(failed)
             losses = watch.await_recovery(turn, self.applied)
 
-        with reporting_losses(losses):
+        with reporting_losses(losses):  # if this raises, also show which tunnels were lost
             self.session.require(turn, "apply has stopped")
             if losses.may_be_due_to_change:
                 raise CommandError(

@@ -37,9 +37,10 @@ _MAX_LISTED_MEMBERS: Final = 4096
 def read_all_facts(session: Session, inventory: Inventory, names: Collection[str]) -> dict[str, Facts]:
     """Return the facts of these nodes, for a command that only reads. Those that fail are set aside.
 
-    Each node knows every member, so their full answers would grow with the square of the mesh. Only the hubs and a few
-    other *witnesses* give those. The rest merely count the members with which all is well, and are asked again if that
-    count shows that they know others than the witnesses do.
+    Each node knows every member, so their full answers would grow with the square of the mesh. So only the *witnesses*,
+    which are the hubs and a few other nodes, list all members. The rest give a brief answer, which lists the members
+    that are unusual in some way, and only counts the others (`omitted_members`). If the witnesses' lists don't explain
+    a node's count, it may know a member that they don't, so it becomes a witness too and is asked again.
     """
     working = [name for name in names if name not in session.failures]
     witness_count = max(_MIN_WITNESSES, _MAX_LISTED_MEMBERS // max(len(working), 1))
@@ -51,14 +52,17 @@ def read_all_facts(session: Session, inventory: Inventory, names: Collection[str
 
     facts = session.each("reading its state", read, working)
     while True:
+        # Collect the names that the answers so far show to be alive. No node lists itself, so add the witnesses.
         nodes = census.list_running(facts)
         alive = {member.name.raw for member in census.list_others(nodes.values(), ()) if member.state == "alive"}
         alive.update(name for name in witnesses if name in nodes)
 
+        # A brief answer should have omitted exactly the alive nodes that it doesn't mention. One that omits nothing
+        # is complete anyway.
         doubtful = []
         for name, node in nodes.items():
             mentioned = {name, *(member.name.raw for member in node.members)}
-            expected_count = len(alive) - len(mentioned & alive)
+            expected_count = len(alive - mentioned)
             if name not in witnesses and node.omitted_members not in (0, expected_count):
                 doubtful.append(name)
         if not doubtful:
@@ -89,9 +93,9 @@ def read_running_facts(session: Session, inventory: Inventory) -> dict[str, Fact
 def survey(
     project: Project, session: Session, file: MeshFile, selection: Selection, facts: Mapping[str, Facts]
 ) -> Fleet:
-    """Return the fleet that these `facts` of the nodes describe. The selected members without a login are asked for
-    their rules here.
+    """Return the fleet that these `facts` of the nodes describe.
 
+    The facts don't cover the members without a login, so the running nodes now ask the selected ones for their rules.
     Raises CommandError if a name or pattern that the user has typed matches nothing.
     """
     inventory = file.inventory
@@ -100,9 +104,9 @@ def survey(
     members = list_members_without_login(inventory, nodes.values(), logins)
     tokens = census.list_tokens(nodes.values(), inventory)
     selection.check([*logins, *members, *tokens], inventory.guests)
-    quote_unsigned(nodes)
+    quote_unsigned(nodes)  # warn of each node that admits some names without an approval
 
-    patterns = PatternIndex([(selection.patterns, True)])
+    patterns = PatternIndex([(selection.patterns, True)])  # `find` returns [True] for a matching name, or else []
     selected = [member for name, member in members.items() if patterns.find(name) and selection.is_affected(name)]
     return Fleet(
         file=file,
@@ -142,7 +146,8 @@ def _find_outsiders(session: Session, inventory: Inventory, facts: Mapping[str, 
 
 
 def add_paths(session: Session, fleet: Fleet) -> Fleet:
-    """Return the fleet with the paths of our logins, which the lock-out guard protects."""
+    """Return the fleet with the addresses between which each of our logins runs, both as this computer sees them and as
+    the node reports them. The lock-out guard needs them to tell whether a change would cut off a login."""
     return replace(
         fleet,
         login_paths=list(session.observe_paths().values()),
@@ -151,17 +156,18 @@ def add_paths(session: Session, fleet: Fleet) -> Fleet:
 
 
 def add_public_addresses(session: Session, fleet: Fleet) -> Fleet:
-    """If the file has an exit node, return the fleet with the addresses at which ssh and any guests reach each node.
+    """Return the fleet with the addresses at which ssh and any guests reach each node, if the file has an exit node.
 
-    A server in a cloud doesn't know those itself.
+    An exit node, which takes guests to the internet, filters their traffic to the nodes' public addresses. A server in
+    a cloud doesn't know its own public address, so we look up its ssh host name and, for a hub, its guests' endpoint.
     """
     if not list_exit_nodes(fleet.file):
         return fleet
 
     def look_up(host: Host) -> list[str]:
         names = [host.configuration.get("hostname", "")]
-        if served := fleet.inventory.guest_nets.get(host.name):
-            names.append(served.endpoint.host)
+        if guest_net := fleet.inventory.guest_nets.get(host.name):
+            names.append(guest_net.endpoint.host)
         return [address for name in names if name for address in paths.look_up(name)]
 
     looked_up, _ = session.try_each(look_up, session.hosts)
@@ -174,20 +180,23 @@ def add_other_members(session: Session, fleet: Fleet) -> Fleet:
     asked = {state.name for state in fleet.members}
     members = list_members_without_login(fleet.inventory, fleet.running.values(), fleet.own.logins)
     others = [member for name, member in members.items() if name not in asked]
-    states = check_members(session, fleet.file, fleet.running, others, waived=["*"])  # ask all, but wait for none
+    # `check_members` asks a waived member only once, instead of waiting for it to answer.
+    states = check_members(session, fleet.file, fleet.running, others, waived=["*"])
     return replace(fleet, other_members=states)
 
 
 def add_health(session: Session, fleet: Fleet, selection: Selection) -> Fleet:
-    """Return the fleet with the chosen nodes' own checks, and a test of the selected hubs' endpoints."""
+    """Return the fleet with the health that each chosen node reports, and with the result of a test handshake with each
+    selected hub, at the endpoint that its guests use."""
     inventory = fleet.inventory
     ask = partial(Host.ask, request=GetHealth(), kind=Health, timeout_s=TEST_TIMEOUT_S)
     health = session.each("checking its health", ask, [name for name in fleet.chosen if name in fleet.running])
 
     hubs = [name for name in inventory.guest_nets if matches(selection.patterns, name)]
     endpoints = check_endpoints(session, inventory, hubs)
-    # A hub that was revoked keeps its guests in the file.
-    for name in endpoints.keys() - inventory.nodes.keys() - {state.name for state in fleet.members}:
+    # The file may still have guests whose hub is no longer a node, as after its revocation. Report that instead.
+    node_names = {*inventory.nodes, *(state.name for state in fleet.members)}
+    for name in endpoints.keys() - node_names:
         endpoints[name] = report_missing_hub(inventory, name)
 
     failures = {name: error.lines for name, error in session.failures.items()}
@@ -200,11 +209,13 @@ def survey_health(
     selection: Selection,
     restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
 ) -> Fleet:
-    """Log in, and return the fleet as `status` and `report` show it. The report passes `restrict`, to bound what a
-    hostile node can put on its page.
+    """Log in, and return the fleet with the nodes' health, as `status` and `report` show it.
 
-    The failure of a node that the user has asked about is part of the result. If the user has only asked about members
-    without a login, we log in to other nodes to reach them, and raise CommandError if one of those fails.
+    `restrict` is applied to the facts first. The report uses it to limit what a hostile node can put on its page.
+
+    If the user has asked about nodes with a login (`selection.chosen`), we log in to just those, and their failures
+    are part of the result. Otherwise we log in to all nodes, so that they can ask the members without a login.
+    Raises CommandError if one fails in that case.
     """
     with project.open_session() as session:
         session.log_in(selection.logins)
@@ -212,7 +223,8 @@ def survey_health(
         fleet = add_public_addresses(session, survey(project, session, file, selection, facts))
         fleet = add_health(session, fleet, selection)
 
+        # The fleet already has the failures of the chosen nodes, so only those of other nodes are an error.
         for name in selection.chosen:
-            session.failures.pop(name, None)  # the fleet shows it, so the session needn't
+            session.failures.pop(name, None)
         session.require(selection.logins, "the status is incomplete")
     return fleet

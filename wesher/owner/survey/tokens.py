@@ -1,4 +1,7 @@
-"""Get a token for `wesher join` from a node, and remember the public address that the user has given for that node."""
+"""Get a token for `wesher join` from a node, and remember the public address that the user has given for that node.
+
+An *invitation* is the decoded content of a token.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ class Inviter:
                     invitation,
                     overlay_net=str(inventory.net or invitation.overlay_net),
                     owners=inventory.owner_keys,
-                    # These three are reset. The command that prints the token fills in those that apply.
+                    # A node must not choose these either. The command that prints the token fills in those that apply.
                     grant=None,
                     needs_rules=False,
                     node_name="",
@@ -66,18 +69,21 @@ class Inviter:
         raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
 
     def remember_address(self, key: OwnerKey, nodes: Mapping[str, Running]) -> None:
-        """Add `at` to the user's record, provided that it is clear to which of the `nodes` it belongs.
+        """Save `at` in the record that is kept with the owner's `key`, as the public address of one of the `nodes`.
 
         Later tokens and `guest add` need it, since ssh may only know an overlay address once this computer is a node.
+
+        The address belongs to the node `via`, or else to the only node that isn't behind NAT, or else to the only node.
+        Nothing is saved if that leaves it open, or if this computer has no owner's key.
         """
         if self.via:
-            holders = [node for name, node in nodes.items() if name == self.via]
+            candidates = [node for name, node in nodes.items() if name == self.via]
         else:
-            holders = [node for node in nodes.values() if not node.is_hidden] or list(nodes.values())
-        if not self.at or len(holders) != 1 or not key.exists:
+            candidates = [node for node in nodes.values() if not node.is_hidden] or list(nodes.values())
+        if not self.at or len(candidates) != 1 or not key.exists:
             return
 
-        (node,) = holders
+        (node,) = candidates
         with suppress(ValueError):  # it is not a valid address or DNS name
             if node.public_key:
                 key.add_to_record(node.net, [f"at {parse_shared_contact(self.at)} {encode_key(node.public_key)}"])
@@ -87,7 +93,7 @@ def _request_invitation(host: Host, at: str) -> Invitation:
     """Have a node make a token, with `at` as its public address unless that is empty. Raises HostError."""
     try:
         text = host.ask(Invite(at=at), Token, TEST_TIMEOUT_S).text
-    except TooOld:
+    except TooOld:  # its wesher doesn't know this request, so run the command, and find the token in what it prints
         options = [f"--at={at}"] if at else []
         output = host.run_ok(["wesher", "invite", *options], timeout_s=TEST_TIMEOUT_S).output
         text = output[-_MAX_TOKEN_OUTPUT_BYTES:].decode(errors="replace")
@@ -99,7 +105,7 @@ def _request_invitation(host: Host, at: str) -> Invitation:
 
 
 def _check_ports(invitation: Invitation, file_settings: Settings) -> None:
-    """Check that a token has the ports that the file gives the node that has made it. Raises HostError if not.
+    """Raise HostError unless a node's `invitation` has the ports that the file sets for that node.
 
     The new node will use the token's ports, and no access rule filters those. So a hostile node must not choose them.
     """

@@ -19,12 +19,14 @@ def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes
     included `with_notes`.
     """
     for name, node_facts in facts.items():
-        if node_facts.ingress is None:
+        firewalls = node_facts.ingress  # those between the mesh's interface and the host's programs
+        if firewalls is None:
             continue
 
-        settings = predict_settings(file, node_facts)
+        settings = predict_settings(file, node_facts)  # as they will be once the file is applied
+        # While wesher itself still lets everything in, no fix may suggest relying on its rules instead of the firewall.
         runs_wide_open = node_facts.running is not None and Policy.of(node_facts.settings_in_force).is_wide_open
-        findings = node_facts.ingress.judge(
+        findings = firewalls.judge(
             Policy.of(settings),
             has_owner=bool(settings.get_explicit("owner")),
             is_gateway=bool(settings.get_explicit("routes")),

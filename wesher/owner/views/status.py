@@ -1,4 +1,8 @@
-"""The state of each node, as `status` and the report show it."""
+"""The state of each node, as `status` and the report show it.
+
+A *firewalled* node is one whose own firewall keeps the other nodes out. A *deviation* is a difference between a node
+and the file that `apply` never fixes, such as in its owners or its address.
+"""
 
 from __future__ import annotations
 
@@ -73,13 +77,14 @@ def report_nodes(fleet: Fleet) -> list[NodeReport]:
     if not expected_owners and fleet.running:
         [(expected_owners, _)] = Counter(frozenset(node.owners) for node in fleet.running.values()).most_common(1)
 
+    # An exit node filters its guests' traffic to the nodes' public addresses. An outdated filter counts as drift.
     outdated_exits = {change.hub for change in compare_exits(fleet.file, fleet, fleet.chosen)}
 
     reports = []
     for name in fleet.chosen:
         if name in fleet.failures:
             report = NodeReport(name, "no answer", problems=fleet.failures[name])
-        elif name in fleet.health:
+        elif name in fleet.health:  # only a running node reports its health
             report = _report_running(fleet, name, expected_owners)
         else:
             report = _report_stopped(fleet, name)
@@ -102,12 +107,14 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
     has_other_owners = set(node.owners) != set(expected_owners)
 
     problems = []
-    if has_other_owners and not inventory.owners:  # if the file has owners, the deviations cover this
+    if has_other_owners and not inventory.owners:  # if the file has owners, `find_deviations` reports this
         problems.append("its owners differ from those of most nodes")
     problems += health.problems[: terminal.MAX_REMARKS]
     if name in inventory.guest_nets:
-        retired_key = find_retired_key(inventory, name, fleet.facts, fleet.guest_history)
-        problems += filter(None, (find_expiry_problem(inventory, facts), retired_key))
+        if expiry_problem := find_expiry_problem(inventory, facts):
+            problems.append(expiry_problem)
+        if retired_key_problem := find_retired_key(inventory, name, fleet.facts, fleet.guest_history):
+            problems.append(retired_key_problem)
 
     if has_other_owners:
         state = "other owners"
@@ -116,7 +123,8 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
     else:
         state = "ok"
 
-    # A brief answer only counts the members that are alive and well, in `omitted_members`, instead of listing them.
+    # The peers are the members that are in the mesh or may come back. To keep its answer short, a node may leave out
+    # those that are alive and well, and only give their number, as `omitted_members`.
     peers = [member for member in census.list_members(node) if member.is_expected]
     policy = Policy.of(facts.settings_in_force)
     return NodeReport(
@@ -153,7 +161,7 @@ def _report_stopped(fleet: Fleet, name: str) -> NodeReport:
 
 def report_members(fleet: Fleet) -> list[NodeReport]:
     """Return a report for each of the fleet's members without a login. Its rules are unknown unless it has answered."""
-    unlisted = {member.name for member in fleet.unlisted}
+    missing_from_file = {member.name for member in fleet.unlisted}
     reports = []
     for state in fleet.members:
         member = state.member
@@ -164,7 +172,7 @@ def report_members(fleet: Fleet) -> list[NodeReport]:
             address=None if member.address is None else str(member.address),
             version=member.version,
         )
-        if member.name in unlisted:
+        if member.name in missing_from_file:
             problem = "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
             report = replace(report, problems=[problem])
         if state.silence is None:  # it has reported its rules
@@ -288,7 +296,11 @@ def describe_status(fleet: Fleet, reports: Sequence[NodeReport], guests: Sequenc
 
 
 def _list_member_cells(label: str, members: Sequence[Member]) -> tuple[object, ...]:
-    """Return the state, address and version for one row: that of a single member, or of all that a token admits."""
+    """Return the state, address and version cells for one row in the table of members without a login.
+
+    The row's `label` is either the name of a single member, or a token's pattern such as `web*`. All `members` that a
+    token has admitted share one row, which only counts those that are alive.
+    """
     versions = abbreviate_list(sorted({member.version for member in members if member.version}), 2)
     if label.endswith("*"):
         return f"{sum(member.is_live for member in members)} alive", "", versions
@@ -303,9 +315,10 @@ def _list_waiting(fleet: Fleet) -> list[str]:
 def show_problems(fleet: Fleet, reports: Sequence[NodeReport]) -> None:
     """Quote each node's problems and warnings, and warn of what `apply` can't fix.
 
-    The nodes whose firewall is closed come first. When a node is down, all the others complain about it in slightly
-    different words. So we skip a problem if it is only about nodes that are down, and an earlier node has already
-    complained about each of them.
+    The firewalled nodes come first, because they cause problems on the others.
+
+    When a node is down, all the others complain about it in slightly different words. So we skip a problem if it is
+    only about nodes that are down, and an earlier node has already complained about each of them.
     """
     reported_as_down: set[str] = set()
     for report in sorted(reports, key=lambda report: report.name not in fleet.firewalled):
@@ -320,7 +333,8 @@ def show_problems(fleet: Fleet, reports: Sequence[NodeReport]) -> None:
         for problem in new_problems:
             reported_as_down |= peers_by_problem.get(problem, set()) & fleet.down
 
-    # No report covers the endpoint of a hub that isn't in the mesh, or a test that was impossible.
+    # `fleet.endpoints` has the result of a test handshake with each hub. The hub's report covers that, except if the
+    # hub has no report, or if the test couldn't be made.
     states = {report.name: report.state for report in reports}
     for name, check in fleet.endpoints.items():
         if name not in states:

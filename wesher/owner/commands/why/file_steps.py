@@ -1,6 +1,8 @@
 """The steps that follow from the mesh file and from the settings that the nodes run with.
 
-What is in force decides whether a step is broken. The file decides the fix: edit it, or only apply it.
+A *step* is a `Finding` about one thing that a connection depends on. The settings in force on a node decide whether it
+is broken, and the file decides the fix. If the file is right, it only has to be applied (`_not_applied`), and otherwise
+it has to be edited.
 """
 
 from __future__ import annotations
@@ -88,10 +90,10 @@ def explain_missing_route(
 ) -> Finding:
     """Return the broken step for the node `name`, which has no route to `address`, with the fix that fits the cause.
 
-    The file may have the route without having been applied, no node may advertise such a subnet, or this node may not
-    accept it. Unless it `has_login`, the user has to fix that on the node itself. `nodes` are all known nodes.
+    There are three causes: the file has the route but hasn't been applied, none of the known `nodes` advertises such a
+    subnet, or this node doesn't accept the subnet. `apply` can't change a node without a login, so unless it
+    `has_login`, the fix is a command to run on the node itself.
     """
-    routes_in_file = [route for route in file.select_written(name.raw).accept_routes if address in route.network]
     is_in_file = any(address in subnet for subnet in file.select_subnets(name.raw))
     if is_in_file and has_login:
         return _not_applied(f"{name} has no route to {address}")
@@ -100,6 +102,8 @@ def explain_missing_route(
     if subnet is None:
         return broken(Fault.NO_SUBNET(name=address))
 
+    # Suggest the item of `accept-routes` that the file already has for this node, or else make one up.
+    routes_in_file = [route for route in file.select_written(name.raw).accept_routes if address in route.network]
     advertisers = [node.name.raw for node in nodes if subnet in node.subnets]
     route = describe_value(tuple(routes_in_file)) or _suggest_route(file, subnet, advertisers)
     if has_login:
@@ -136,6 +140,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
         values = {"name": name, "other_name": question.source, "target": question.target, "rule": str(rule)}
         fault_in_file = Fault.FILE_LACKS_RULE(**values)
         # If a must-deny assertion forbids the connection, it is closed on purpose, so don't suggest adding a rule.
+        # The loop runs backwards, so that the fault ends up naming the first section with such an assertion.
         for section in reversed(file.select_sections(name.raw)):
             denied = Policy.granting(assertion for kind, assertion in section.assertions if kind == "must-deny")
             if denied.allows_any(source, target):
@@ -146,7 +151,8 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
             return broken(fault_in_file)
         return unknown(f"the mesh file allows it, but only {name} knows which rules are in force")
 
-    # A node recognises another hub's guest by its address. If it lacks that, a rule for the guest's name doesn't help.
+    # A node only recognises another hub's guest by its address, so a rule for the guest's name doesn't help until the
+    # node knows that address. `seen_as` is who the node takes the sender for, or None if it accepts no such packets.
     policy = Policy.of(facts.settings_in_force)
     seen_as: Source | None = source
     if question.guest is not None:
@@ -169,10 +175,12 @@ def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Net
 
     `served` is the hub's record of the guest, whose `reach` lists the networks to which it forwards them.
     """
-    hub = question.entrance.name
+    hub = question.entrance.name  # a guest's path begins at its hub
     if any(address in network for network in served.reach):
         return ok(f"{hub} forwards the packets of {question.source} to {address}")
-    if not any(address in subnet for subnet in file.select_subnets(hub.raw)):  # it was accepted by hand
+
+    file_has_route = any(address in network for network in file.select_subnets(hub.raw))
+    if not file_has_route:  # the hub's route was set by hand, but a guest's reach only comes from the file
         return broken(Fault.FILE_LACKS_ROUTE(name=hub, address=subnet, route=_suggest_route(file, subnet)))
     return _not_applied(f"{hub} does not forward the packets of {question.source} to {address}")
 

@@ -178,11 +178,12 @@ class Walk:
         """
         source = self.question.entrance.name
         if self.witnesses.get_running(source) is None:
+            # The source can't test anything. Check the routes that it reports, and have the far end test the tunnel.
             yield self.witnesses.explain_silence(source)
             if far := self._guess_far_end():
                 address = self.question.subnet_host
                 if address is not None and far != source:
-                    yield _as_step(source, "subnet", self._examine_route_of_member(address))
+                    yield _as_step(source, "subnet", self._examine_reported_route(address))
                 yield from self._walk_far_end(far, tests_tunnel=True)
             return
 
@@ -230,9 +231,11 @@ class Walk:
         """Have the hub test whether the guest's packets reach it, and whether it forwards the guests' network."""
         question = self.question
         hub = question.entrance.name
+        # With `destination`, the hub can point out that the device is in that network already, and needs no tunnel.
         request = ExamineDevice(name=question.source, destination=question.subnet_host)
         yield from self.witnesses.ask(hub, "device", request).findings
 
+        # The guests' network is a subnet behind the hub, so it is tested like any subnet route.
         route_to_guest = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
         yield _summarize(route_to_guest, "serving", f"{hub} forwards the guests' network")
 
@@ -263,7 +266,7 @@ class Walk:
 
         return self.witnesses.ask(near, "subnet", ExamineRoute(address=address, port=port))
 
-    def _examine_route_of_member(self, address: Address) -> Finding:
+    def _examine_reported_route(self, address: Address) -> Finding:
         """Return the step that says whether the source, which we can't log in to, has a route to `address` through a
         gateway that advertises it."""
         source = self.question.entrance
@@ -337,6 +340,7 @@ class Walk:
         question = self.question
         if question.subnet_host is None:
             return self.witnesses.ask(far, "service", ExamineService(port=question.port)).findings
+        # A gateway can't see the programs of a host in its subnet, so it tries to connect.
         leg = self.witnesses.ask(far, "service", ExamineRoute(address=question.subnet_host, port=question.port))
         return [_summarize(leg, "service", f"{question.target} accepts a connection from {far}")]
 
@@ -374,6 +378,7 @@ class Walk:
         if running is None or question.source_address is None or question.address is None:
             return [_as_step(name, "firewall", unknown("not tested because the address of one end is unknown"))]
 
+        # If a firewall is in the way, the suggested fix opens it to the source's whole network.
         guest = question.guest
         source_net = running.net
         if guest is not None:
@@ -381,7 +386,7 @@ class Walk:
         request = ExamineFirewall(
             source=question.source_address,
             source_net=source_net,
-            is_own_guest=guest is not None and name == question.entrance.name,
+            is_own_guest=guest is not None and name == question.entrance.name,  # it arrives on the guests' interface
             address=question.address,
             port=question.port,
         )
