@@ -17,7 +17,8 @@ from wesher.common.policy.policy import Policy
 class NodeChange:
     """The `changes` that take a node from the `old` settings to the `new` ones.
 
-    A change whose two texts are the same is a setting that only starts or stops coming from the mesh file.
+    Each of the `changes` has one option with its `old` and `new` value, as text. The two values are the same if the
+    setting merely starts or stops coming from the mesh file.
     """
 
     old: Settings
@@ -26,7 +27,8 @@ class NodeChange:
 
     @classmethod
     def of(cls, settings: Settings, changes: Sequence[Change]) -> NodeChange:
-        """Return the change that makes these `changes`, while the rest of the `settings` stay."""
+        """Return the NodeChange in which the options in `changes` go from their old values to their new ones, and all
+        other options keep the values that they have in `settings`."""
         old = settings | {change.option.env_var: change.old for change in changes}
         new = settings | {change.option.env_var: change.new for change in changes}
         return cls(old, new, changes)

@@ -8,6 +8,10 @@
 
 Whatever a guest loses goes before any setting changes, and whatever it gains comes after all of them. So wherever a run
 is interrupted, no device has more rights than it had before or will have afterwards.
+
+A `HubChange` compares what a hub serves now, in its `facts`, with the request `wanted`, which would make it serve what
+the file says. Its `staying` guests keep their tunnels throughout the rollout, and have only the rights that they have
+both before and afterwards. The `connected` guests are the staying ones that can connect right now.
 """
 
 from __future__ import annotations
@@ -32,16 +36,17 @@ class Step(NamedTuple):
 def record_guests(plan: Plan) -> Step:
     """Return the step in which the nodes record the file's guests, and the revocations that they have missed.
 
-    It precedes all others, so that a guest which gets a new key still has its address if the run is interrupted.
+    Every node remembers the guests' names, keys and addresses, and which of them have been revoked. This step comes
+    first, so that a guest which gets a new key still has its address if the run is interrupted.
     """
     history = plan.fleet.guest_history
     requests: dict[str, list[object]] = {}
     for name, facts in plan.fleet.facts.items():
         if facts.is_container:
             continue
-        retirement = history.find_missed_revocations(facts, plan.file.inventory)
-        if retirement.keys or retirement.addresses:
-            requests.setdefault(name, []).append(retirement)
+        missed_revocations = history.find_missed_revocations(facts, plan.file.inventory)
+        if missed_revocations.keys or missed_revocations.addresses:
+            requests.setdefault(name, []).append(missed_revocations)
         if guests := history.list_unrecorded(facts, plan.file.inventory):
             requests.setdefault(name, []).append(RememberGuests(guests=tuple(guests)))
     return Step("recording the guests", requests)
@@ -74,16 +79,18 @@ def make_restriction(hub: HubChange, spared: Collection[Guest]) -> ServeGuests |
     nothing yet.
     """
     interface = hub.facts.guest_interface
-    if interface is None or interface.is_dormant:
+    if interface is None or interface.is_dormant:  # it serves no guests
         return None
 
     # `hub.staying` has each guest with only the rights that it keeps, so one that loses any differs from today's.
     restricted = set(hub.staying).difference(hub.facts.guests)
     spared_by_key = {guest.public_key: guest for guest in spared}
-    if all(guest.public_key in spared_by_key for guest in restricted):
+    if all(guest.public_key in spared_by_key for guest in restricted):  # also if none is restricted
         return None
 
     guests = {guest.public_key: guest for guest in hub.connected} | spared_by_key  # the spared keep all their rights
+
+    # The interface keeps its present network and port, because this step only takes rights away.
     return replace(hub.wanted, net=interface.net, port=interface.port, guests=tuple(guests.values()))
 
 
@@ -94,8 +101,11 @@ def restrict_exits(exits: Mapping[str, ExitChange]) -> Step:
 
 
 def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
-    """Return the requests that create the interfaces whose networks are about to be advertised, and stop those whose
-    networks are about to be routed to another hub."""
+    """Return, by hub, the request that starts or stops its interface for guests before the settings change.
+
+    A hub starts its interface if the new settings are going to advertise its guests' network. A node that is no longer
+    a hub stops its interface if the new settings are going to route that network to another hub.
+    """
     guest_nets = [served.net for served in plan.file.inventory.guest_nets.values()]
     requests = {}
     for name, hub in plan.hubs.items():
@@ -111,6 +121,8 @@ def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
             continue
 
         is_started = interface is not None and interface.is_up and interface.net == net
+
+        # A new hub can't start yet if it still routes the guests' network through the mesh, to the former hub.
         accepted_nets = hub.facts.saved_settings.list_subnets("accept-routes")
         is_routed_to_former_hub = any(net.overlaps(accepted) for accepted in accepted_nets)
         if not is_started and not is_routed_to_former_hub:
@@ -136,7 +148,10 @@ def configure_node(plan: Plan, name: str, *, may_open: bool) -> Apply:
 
 
 def finish_exits(exits: Mapping[str, ExitChange]) -> Step:
-    """Return the step that gives the exit nodes their final filters. One whose filter only closes has it from
-    `restrict_exits` already."""
+    """Return the step that gives each exit node its final filter, which is `wanted`.
+
+    Earlier, `restrict_exits` has sent the interim filter `closing`, which takes access away and opens nothing. If the
+    two filters are the same, the node needs no further request.
+    """
     pending = {hub: change for hub, change in exits.items() if change.wanted != change.closing}
     return Step("updating its exit", {hub: [FilterExit(exit_filter=change.wanted)] for hub, change in pending.items()})

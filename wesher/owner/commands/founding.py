@@ -1,4 +1,8 @@
-"""`init`: start a new mesh, or become the owner of one that is running, and write the mesh file."""
+"""`init`: start a new mesh, or become the owner of one that is running, and write the mesh file.
+
+A new mesh starts on one host, the *founder*, and the other hosts join it. To *adopt* a running mesh is to make the user
+its owner, and to approve its nodes.
+"""
 
 from __future__ import annotations
 
@@ -65,29 +69,32 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         mesh_nodes = {name: node for name, node in running.items() if _is_in_mesh(node)}
         new_hosts = {name: facts[name] for name in hosts if name not in mesh_nodes}
 
+        # Decide on the owners. An old copy of the file must not bring back a former owner or a revoked node.
         owners = _collect_owners(project, inventory, running)
         if inventory.owners:
             require_current_owners(mesh_nodes, replace(inventory, owners=owners))
         _refuse_unnamed_newcomers(inventory, running, unnamed_hosts=[name for name in hosts if name not in named_hosts])
 
+        # Decide on the overlay net. A running mesh keeps the one that it has.
         founder = ""
-        go_names = []
+        go_names = []  # the members that run the Go wesher, which can't be approved
         if mesh_nodes:
             net = _find_common_net(mesh_nodes, net)
             go_names = check_adoptable(session, mesh_nodes, hosts)
         else:
             founder = next(iter(running or hosts))  # prefer a host on which wesher already runs
             net = net or _find_prepared_net(session.hosts[founder], facts[founder]) or _choose_free_net(facts)
-        release = release or choices.find_default_release(new_hosts)
+        release = release or choices.find_default_release(new_hosts)  # to install on the hosts that lack wesher
 
         owners = _add_own_key(project, inventory, owners, net)
-        project.edit(_write_mesh(inventory, net, owners, named_hosts))
+        project.edit(_make_initial_edit(inventory, net, owners, named_hosts))
         file = project.read_trusted()  # as just written
 
+        # Only now do the hosts change: adopt those that are in the mesh, and then have the others join.
         if mesh_nodes:
             with noting("init did not finish, so the mesh may accept unapproved nodes. Run the same command again."):
                 adopted = adopt(session, project.key, file.inventory, mesh_nodes, go_names, yes=choices.yes)
-            choices.inviter.remember_address(project.key, adopted)
+            choices.inviter.remember_address(project.key, adopted)  # the value of --at, for later tokens
             mesh_facts = {name: node_facts for name, node_facts in facts.items() if node_facts and name in mesh_nodes}
             firewalls.quote_closed_ports(file, mesh_facts, with_notes=True)
         if new_hosts:
@@ -98,7 +105,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         f"You own the mesh of {abbreviate_list(list(hosts))}, in {net}. Keep {project.path} in git.",
         f"Back up {project.key.path}*: without it, you cannot approve or revoke nodes.",
     )
-    if any(file.select(name) for name in mesh_nodes):
+    if any(file.select(name) for name in mesh_nodes):  # the file has settings for an adopted node
         terminal.show("To give the nodes their settings from the file, run: wesher-owner apply")
 
 
@@ -248,7 +255,9 @@ def _owns_other_mesh(project: Project, inventory: Inventory, net: Network) -> bo
     return any(is_owned(mesh) for mesh in project.trust_file.list_all())
 
 
-def _write_mesh(inventory: Inventory, net: Network, owners: Sequence[OwnerEntry], logins: Mapping[str, Login]) -> Edit:
+def _make_initial_edit(
+    inventory: Inventory, net: Network, owners: Sequence[OwnerEntry], logins: Mapping[str, Login]
+) -> Edit:
     """Return the edit that writes the overlay net, the owners and the logins. A new file also gets example rules."""
 
     def edit(editor: Editor) -> None:

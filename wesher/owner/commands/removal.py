@@ -2,6 +2,10 @@
 
 `revoke` is for stolen devices, and stays away from them. `remove` is for devices that are merely retired, so it also
 stops wesher on them, and cleans up the mesh file and the other nodes' settings.
+
+`words` are the user's arguments: names, keys, tokens' patterns and groups. `cut_off` has the values of --cut-off, which
+name the devices that may be locked out even though the command's own logins come from them. A `Departure` runs
+`wesher leave` on the nodes that `remove` retires.
 """
 
 from __future__ import annotations
@@ -39,8 +43,8 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
 
     Raises CommandError if a word stands for nothing, the user declines, or a device may still have access afterwards.
     """
-    # Go by what the user has trusted, so that a broken or hostile mesh file can't hold up a revocation. Only the groups
-    # come from the file, provided that it can be read.
+    # Go by the copy of the inventory that the user has last trusted, so that a broken or hostile mesh file can't hold
+    # up a revocation. If that copy has owners, only the groups come from the file, provided that it can be read.
     trusted = project.trust_file.read()
     inventory = trusted if trusted.owners else project.read_trusted().inventory
     with suppress(CommandError, OSError):
@@ -60,6 +64,7 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         revocation.sign()
         revocation.deliver()
 
+        # Delete each revoked node's login, both from the file and from the trusted copy. Its settings stay in the file.
         for name in revocation.revoked_nodes:
             with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
                 project.edit(partial(Editor.drop_login, name=name))
@@ -74,10 +79,10 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         terminal.show(*recommend_new_key(inventory, revocation.revoked_nodes, "Whoever had root there"))
 
         revocation.require_complete()
-        if revocation.guest_revocation.guests and not _forget_revoked_guests(
-            project, session, revocation.guest_revocation, cut_off
-        ):
-            terminal.show(_TIDY_UP_HINT)
+        if revocation.guest_revocation.guests:
+            are_forgotten = _forget_revoked_guests(project, session, revocation.guest_revocation, cut_off)
+            if not are_forgotten:
+                terminal.show(_TIDY_UP_HINT)
 
 
 def _forget_revoked_guests(
@@ -85,16 +90,17 @@ def _forget_revoked_guests(
 ) -> bool:
     """Delete guests that `revoke` has locked out from the nodes' settings too, and return whether that has worked.
 
-    The user has only agreed to the revocation, and the file may be hostile. So if applying it to these nodes would do
-    any more than that, they are left as they are.
+    This is done by applying the mesh file to the nodes that still list the guests. But the user has only agreed to the
+    revocation, and the file may be hostile, so we change nothing if applying it would do more than delete the guests.
     """
-    outdated = revoked.list_admitting_nodes()
-    if not outdated:
+    admitting_nodes = revoked.list_admitting_nodes()
+    if not admitting_nodes:
         return True
 
     try:
         file = project.read_trusted()
-        rollout = Rollout.prepare_edit(project, session, file, file, cut_off, outdated)
+        # The file needs no further edit, so it is both the old and the new one, and only `admitting_nodes` are covered.
+        rollout = Rollout.prepare_edit(project, session, file, file, cut_off, admitting_nodes)
         if rollout.obstacles or not rollout.plan.only_forgets(revoked.list_names()):
             return False
         rollout.carry_out(opened=())
@@ -103,7 +109,7 @@ def _forget_revoked_guests(
         return False
 
     rollout.show_members(on_stderr=False)
-    return not rollout.plan.containers
+    return not rollout.plan.containers  # a rollout can't change a node that runs in containers
 
 
 def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
@@ -142,8 +148,10 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         revocation.confirm(consent)
         revocation.cut_off_guests()
         revocation.sign()
-        # The delivery would end a login that runs through the mesh, so stop such nodes first. Don't do that if all our
-        # other logins depend on the removed nodes, because the revocation could then not be delivered.
+
+        # If our login to a removed node runs through the mesh, delivering the revocation would end it, so stop wesher
+        # there first. The login then ends before the node can answer, and the `observers` tell us that it has left.
+        # Without any, all our other logins depend on the removed nodes, and we must deliver while those still run.
         if observers := revocation.list_unaffected_nodes():
             departure.stop_without_answer(departure.list_reached_through_mesh(), observers)
         revocation.deliver()
@@ -160,11 +168,15 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
 
 
 def _remove_without_owners(project: Project, departure: Departure, names: Sequence[str], consent: Consent) -> None:
-    """Remove nodes from a mesh in which there is nothing to sign. Each one leaves, or else another node forgets it."""
+    """Remove nodes from a mesh that has no owners, and therefore no revocations.
+
+    We run `wesher leave` on each node, which tells the other members. Where that doesn't happen, we run `wesher forget`
+    for it on one of the nodes that stay.
+    """
     session = departure.session
     other_logins = {name: login for name, login in list_logins(departure.inventory).items() if name not in names}
 
-    def reach_other_nodes() -> list[str]:
+    def log_in_to_other_nodes() -> list[str]:
         session.log_in(other_logins, any_will_do=True)
         return [name for name in session.working if name in other_logins]
 
@@ -172,13 +184,14 @@ def _remove_without_owners(project: Project, departure: Departure, names: Sequen
     listed = abbreviate_list([Name(name) for name in names]) or "nothing"
     consent.require(f"Remove {listed} from the mesh?")
 
+    # A login that runs through the mesh ends before `wesher leave` can answer, so other nodes have to see the node go.
     if through_mesh := departure.list_reached_through_mesh():
-        departure.stop_without_answer(through_mesh, observers=reach_other_nodes())
+        departure.stop_without_answer(through_mesh, observers=log_in_to_other_nodes())
     departure.stop_rest()
 
     for name in names:
         if not departure.has_just_left(name):
-            have_mesh_forget(session, reach_other_nodes(), name)
+            have_mesh_forget(session, log_in_to_other_nodes(), name)
         _drop_node(project, departure, name)
     departure.require_stopped()
 
@@ -217,15 +230,20 @@ def _tidy_up(
 ) -> None:
     """Take revoked guests out of the file's groups, and out of the settings of the nodes that admitted them.
 
-    `guests` are those that the file `before` had. After an interrupted run, the revocation has found further ones.
+    `before` is the mesh file from before this command, and `guests` are the revoked guests that it listed. The
+    `revocation` may know of more, such as guests that an interrupted run has deleted from the file already.
 
     The user has already agreed to the changes between the files `before` and `expected`. We ask again if the nodes
     would change in other ways too, or if `expected` is None, which means that the new file couldn't be predicted.
     """
     project = revocation.project
-    outdated = revocation.guest_revocation.list_admitting_nodes()
+    admitting_nodes = revocation.guest_revocation.list_admitting_nodes()
+
+    # The revocation has some of its names from the nodes. Skip any that isn't a valid name for a guest, or that the
+    # file has for a node, so that we only delete guests from the groups.
     found_names = {name for name in revocation.guest_revocation.list_names() if GUEST_NAME.fullmatch(name)}
-    names = sorted({*guests, *(name for name in found_names if not before.inventory.find_node(name))})
+    found_guests = {name for name in found_names if not before.inventory.find_node(name)}
+    names = sorted({*guests, *found_guests})
 
     with terminal.noting(_TIDY_UP_HINT):
         # Until the hubs have confirmed the revocation, the guests stay in their groups, so that it can be repeated.
@@ -235,10 +253,10 @@ def _tidy_up(
                 project.point_out_mentions(name)
 
         after = project.read_trusted()
-        rollout = Rollout.prepare_edit(project, revocation.session, before, after, revocation.cut_off, outdated)
+        rollout = Rollout.prepare_edit(project, revocation.session, before, after, revocation.cut_off, admitting_nodes)
         is_agreed = expected is not None and rollout.plan.is_limited_to(before, expected)
-        opened_nodes = rollout.confirm(may_open=(), yes=yes, is_agreed=is_agreed)
-        rollout.carry_out(opened_nodes)
+        unfiltered_nodes = rollout.confirm(may_open=(), yes=yes, is_agreed=is_agreed)
+        rollout.carry_out(unfiltered_nodes)
         rollout.show_members(on_stderr=False)
         rollout.require_match()
 

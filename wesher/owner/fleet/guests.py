@@ -75,8 +75,9 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
     guests = []
     for name, entry in inventory.list_guests_of(node).items():
         guests.append(replace(to_guest(name, entry), reach=routes[name]))
-    served = inventory.guest_nets[node]
-    return ServeGuests(net=served.net, host=served.endpoint.host, port=served.endpoint.port, guests=tuple(guests))
+    guest_net = inventory.guest_nets[node]
+    endpoint = guest_net.endpoint
+    return ServeGuests(net=guest_net.net, host=endpoint.host, port=endpoint.port, guests=tuple(guests))
 
 
 def to_guest(name: str, entry: GuestEntry) -> Guest:
@@ -107,7 +108,7 @@ def find_heir(inventory: Inventory, node: Facts) -> str:
     interface = node.guest_interface
     if interface is None or not interface.is_from_file:
         return ""
-    for name, served in inventory.guest_nets.items():
-        if served.key == interface.public_key and name != node.name.raw:
+    for name, guest_net in inventory.guest_nets.items():
+        if guest_net.key == interface.public_key and name != node.name.raw:
             return name
     return ""

@@ -117,7 +117,7 @@ class OwnerKey:
                 paths.append(str(path))
 
             arguments = ["-q", "-Y", "sign", "-n", make_namespace(net), "-f", self.path, *paths]
-            self._unlock(lambda: _run_ssh_keygen(*arguments))
+            self._sign_with_retries(lambda: _run_ssh_keygen(*arguments))
             signatures = [parse_signature(read_text(f"{path}.sig")) for path in paths]
         return list(map(SignedStatement, statements, signatures))
 
@@ -126,7 +126,7 @@ class OwnerKey:
 
         ssh-keygen can't decrypt, but an Ed25519 signature is the same every time, so its hash serves as a secret.
         """
-        done = self._unlock(lambda: self._sign_through_pipe(label, may_ask=True))
+        done = self._sign_with_retries(lambda: self._sign_through_pipe(label, may_ask=True))
         return _hash_signature(done)
 
     def is_repeatable(self, label: bytes, secret: bytes) -> bool:
@@ -148,7 +148,7 @@ class OwnerKey:
         except Unresponsive as error:
             raise CommandError(f"ssh-keygen cannot sign with {self.path}: {error}") from None
 
-    def _unlock(self, sign: Callable[[], Outcome]) -> Outcome:
+    def _sign_with_retries(self, sign: Callable[[], Outcome]) -> Outcome:
         """Call `sign`, which runs ssh-keygen, and return its outcome. If the user mistypes the passphrase, let them try
         again.
 

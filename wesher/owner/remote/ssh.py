@@ -206,7 +206,9 @@ class Host:
     def probe(self, *, may_ask: bool) -> Outcome:
         """Open the connection that all later commands share, and learn how to become root.
 
-        If that works, the outcome's exit status is a value of `Root`. ssh only gets the terminal if it `may_ask`.
+        If that works, the outcome's exit status is a value of `Root`, which says whether it takes sudo and a password.
+        A failed login is returned as an outcome too. With `may_ask`, ssh gets the terminal, so that it can prompt the
+        user, as for a passphrase.
         """
         script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
         try:

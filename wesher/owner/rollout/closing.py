@@ -29,7 +29,8 @@ _MAX_RESTARTS: Final = 8  # at a time
 class Closing:
     """Takes access away on several nodes: first call `plan`, and then `carry_out`.
 
-    Given a node's facts, `select_wanted` returns all the settings that it should have.
+    Given a node's facts, `select_wanted` returns all the settings that it should have. A node's `Closure` is the part
+    of the change to those settings that takes access away. The `guard` is the lock-out guard.
     """
 
     session: Session
@@ -74,7 +75,7 @@ class Closing:
         closed = []
         for name, answer in answers.items():
             terminal.quote(name, answer.warnings)
-            if answer.needs_restart:
+            if answer.needs_restart:  # the new settings are saved, but not yet in force
                 self.still_open_nodes.append(name)
             else:
                 closed.append(name)
@@ -94,10 +95,14 @@ class Closing:
         """
         node = read_roots_facts(host)
         changes = {change.option.env_var: change.new for change in self._plan_node(node).change.changes}
+
+        # A request stands for all that the mesh file has for the node, so it must also repeat the settings that the
+        # node has from the file already, and that aren't changing.
         from_file = {variable: value for variable, value in node.settings if variable in node.from_file}
         values = tuple((from_file | changes).items())
-        cut_off = tuple(self.guard.cut_off)
+        cut_off = tuple(self.guard.cut_off)  # from --cut-off: the logins that the user is prepared to lose
 
+        # With the review's digest, the node refuses the request if it would no longer do what was reviewed.
         review = host.ask(GetPlan(values=values, cut_off=cut_off), Plan, TEST_TIMEOUT_S)
         return Apply(values=values, cut_off=cut_off, digest=review.digest or ""), review.warnings
 
@@ -109,7 +114,8 @@ class Closing:
         if fleet.inventory.owners:
             check_mesh(self.session.hosts[name], node, fleet.inventory)
 
-        # Facts that only root has given lack the rules in force, which count if the saved ones are invalid.
+        # If the saved access rules are invalid, the node still runs with its earlier ones, which only its agent can
+        # report. So if `node` was read without the agent, fill in what the agent has said during the survey.
         surveyed = fleet.facts.get(name)
         if node.running is None and surveyed is not None and node.saved_settings.is_invalid("allow"):
             node = replace(node, running=surveyed.running)
@@ -128,11 +134,12 @@ class Closing:
         return closure
 
 
-def describe_outcome(closed: Sequence[str], left: Sequence[str]) -> str:
-    """Return the lines that follow the error of a command which could only close things, or not even that."""
+def describe_outcome(closed: Sequence[str], still_open: Sequence[str]) -> str:
+    """Return a summary for a command that couldn't make its whole change: the nodes on which it has `closed` access all
+    the same, and the nodes on which access may be `still_open`. It is "" if there are neither."""
     lines = []
     if closed:
         lines.append(f"Access has been taken away on {abbreviate_list(closed, 20)} all the same.")
-    if left:
-        lines.append(f"Whatever should be closed on {abbreviate_list(left, 20)} may STILL be open.")
+    if still_open:
+        lines.append(f"Whatever should be closed on {abbreviate_list(still_open, 20)} may STILL be open.")
     return "\n".join(lines)

@@ -1,7 +1,7 @@
 """Lock nodes, tokens and guests out of the mesh for good.
 
-A node or a token is locked out by signing the revocation of its keys, and a guest by having its serving node cut it
-off. The guests come first, because they need no signature, and so can't be held up by a lost key or a passphrase.
+A node or a token is locked out by signing the revocation of its keys, and a guest by having its hub cut it off. The
+guests come first, because they need no signature, and so can't be held up by a lost key or a passphrase.
 """
 
 from __future__ import annotations
@@ -53,15 +53,21 @@ class Revocation:
     """One run of `revoke` or `remove`.
 
     Call `prepare`, `confirm`, `cut_off_guests`, `sign`, `deliver` and `require_complete`, in this order. Each raises
-    CommandError if the revocation can't go on. The `targets` are the names, keys, tokens' patterns and groups that the
-    user has typed. A guest's *serving node*, or hub, is the node to which it connects.
+    CommandError if the revocation can't go on.
+
+    The `targets` are what the user has typed, with groups expanded. `targets.node_words` may stand for nodes, keys or
+    tokens, and `targets.guests` are names and patterns that may match guests. A name that the file lacks is in both, so
+    `prepare` finds out which words really stand for nodes, keys or tokens, and keeps those in `self.node_words`.
+
+    A `ServedGuest` is a `guest` along with `via`, the name of its hub. `cut_off` has the values of --cut-off, which
+    name the devices that the user wants to lock out even though the command's own logins come from them.
     """
 
     project: Project
     session: Session
     inventory: Inventory
     targets: Targets
-    cut_off: Sequence[str]  # from --cut-off: the names and addresses whose logins the user is prepared to lose
+    cut_off: Sequence[str]  # names and addresses
 
     # What `prepare` finds
     staying_nodes: Sequence[str] = ()  # those with a login
@@ -75,7 +81,7 @@ class Revocation:
     # What the later steps do
     keys: Sequence[str] = ()  # those that are being revoked
     is_signing_agreed: bool = False
-    unconfirmed_guests: Sequence[ServedGuest] = ()  # their serving nodes haven't confirmed that they are cut off
+    unconfirmed_guests: Sequence[ServedGuest] = ()  # their hubs haven't confirmed that they are cut off
     signed: Sequence[SignedStatement] = ()
     revoked_nodes: list[str] = field(default_factory=list)  # the file's nodes that have lost all their keys
     failed_agents: Sequence[str] = ()  # the nodes that are up, but take no signature from us or from gossip
@@ -89,18 +95,19 @@ class Revocation:
         session = self.session
         inventory = self.inventory
         record = self._read_record()
-        names = self._identify_nodes(record)
+        target_names = self._identify_nodes(record)
 
         # A node that is being revoked must not learn a sudo password. So we only log in to the nodes that stay, and
         # take each target's host out of any group of hosts that share a password.
         logins = list_logins(inventory)
-        self.staying_nodes = [name for name in logins if name not in names]
-        for name in names.intersection(logins):
+        self.staying_nodes = [name for name in logins if name not in target_names]
+        for name in target_names.intersection(logins):
             session.passwords.stop_sharing(logins[name].destination)
         if is_stolen:
-            session.avoid(list_suspects(inventory, record, names, self.targets.guests))
+            session.avoid(list_suspects(inventory, record, target_names, self.targets.guests))
         self.facts = self._survey()
 
+        # Choose the guests. This computer may be one of them, and revoking it would cut off our own logins.
         guests = self._choose_guests()
         paths = session.observe_paths()
         own_addresses = {path.source for path in paths.values()}
@@ -115,15 +122,16 @@ class Revocation:
             raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
         self._warn_of_omissions()
 
+        # Work out what becomes unreachable, and stop if one of our logins depends on it, unless --cut-off allows that.
         gateways = read_gateways(self.project)
-        lost_subnets = list_lost_subnets(gateways, names)
-        lost_nodes = list_suspects(inventory, record, names)
+        lost_subnets = list_lost_subnets(gateways, target_names)
+        lost_nodes = list_suspects(inventory, record, target_names)  # each with the addresses that it may have
         self.outage = Outage(inventory, lost_nodes, self.guest_revocation.list_addresses(), lost_subnets)
         self.outage.protect_logins(paths, self.cut_off)
 
         running_nodes = census.list_running(self.facts)
-        warn_of_lost_subnets(gateways, running_nodes, names, inventory)
-        warn_of_lost_relay(running_nodes, names)
+        warn_of_lost_subnets(gateways, running_nodes, target_names, inventory)
+        warn_of_lost_relay(running_nodes, target_names)
 
     def _read_record(self) -> OwnerRecord:
         """Return the user's own record of what they have signed, which tells us the targets' keys and addresses.
@@ -140,7 +148,9 @@ class Revocation:
     def _identify_nodes(self, record: OwnerRecord) -> set[str]:
         """Return the names of the nodes and tokens that the targets stand for, without asking any node.
 
-        Warn of a word that this computer doesn't know, because we might then log in to the very node that it means.
+        We need these names before any login, in order to stay away from those nodes, so we only look in the user's
+        `record` of signatures and in the file. If they don't identify a target, warn the user: it may be a node that
+        the file has under another name, and we would then log in to it.
         """
         names: set[str] = set()
         for word in self.targets.node_words:
@@ -177,7 +187,8 @@ class Revocation:
         facts = read_nodes(self.staying_nodes)
 
         # `log_in` has skipped any login that may pass through a stolen host. Offer to use it anyway if the revocation
-        # needs that node: only a guest's serving node can cut it off, whereas any node can pass on a signature.
+        # needs that node. It needs each guest's hub, since no other node can cut the guest off. For a signature, any
+        # node that has us as an owner will do, so we only need more nodes if none of those has answered.
         needed_nodes = [served.via for served in find_guests(self.inventory, facts, self.targets.guests)]
         if self.targets.node_words and self.project.key.exists:
             signer = self.project.key.read_public().key
@@ -219,10 +230,11 @@ class Revocation:
         return [served for served in guests if served.guest.name not in unreviewed]
 
     def _may_be_spared(self, served: ServedGuest) -> bool:
-        """Return whether to skip a guest from which one of our logins comes, instead of stopping the whole command.
+        """Given a guest from whose address one of our logins comes, return whether to go on without revoking it.
 
-        We skip it if it was added by hand on its node. Only that node knows its address then, and a node could claim
-        our address in order to hold up the revocation. If --cut-off names the guest, it is revoked like any other.
+        Normally such a guest stops the whole command. But if it was added by hand on its hub, we only have the hub's
+        word for its address, and a hostile hub could name our address in order to hold up the revocation. So we leave
+        that guest out and revoke the rest. If --cut-off names the guest, it is revoked like any other.
         """
         is_added_by_hand = served.via not in self.inventory.guest_nets
         may_be_cut_off = served.guest.name.raw in self.cut_off or str(served.guest.address) in self.cut_off
@@ -242,7 +254,8 @@ class Revocation:
         # A node may have been approved under the same name as a guest. That name then stands for both devices, but only
         # an owner can revoke the node.
         is_owner = owner_key.exists and owner_key.read_public().key in self.inventory.owner_keys
-        if not words or (len(guest_words) == len(words) and not is_owner):
+        are_all_guests = len(guest_words) == len(words)
+        if not words or (are_all_guests and not is_owner):
             return
         signing = Signing.open(owner_key, self.inventory, census.list_running(self.facts))
         ledger = signing.ledger
@@ -251,11 +264,11 @@ class Revocation:
             return
         self.signing = signing
 
-        if not signing.nodes:
+        if not signing.nodes:  # no node answers
             if guests:  # they can still be cut off, so the error waits until `sign`
                 return
             raise CommandError(_NOBODY_TO_TELL)
-        if owner_key.successor.exists:
+        if owner_key.successor.exists:  # the new key that `owners replace` has created
             terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
 
         # A node that has changed its name or address has had other keys. Those are revoked too, unless all the nodes
@@ -271,16 +284,18 @@ class Revocation:
         signing.warnings += describe_shared_keys(self.node_words, ledger, self.inventory)
 
     def _warn_of_omissions(self) -> None:
-        """Warn of devices that may match the targets and still keep their access: the guests of a serving node that we
-        couldn't ask, and nodes that the file lacks."""
+        """Warn of devices that may match the targets and still keep their access: the guests of a hub that we couldn't
+        ask, and nodes that the file lacks."""
         patterns = self.targets.guests
-        unasked = [name for name in self.inventory.guest_nets if name not in self.facts and name not in self.node_words]
-        if patterns and unasked:
-            terminal.warn(f"cannot ask {abbreviate_list(unasked)} for guests that your file lacks")
+        hubs = self.inventory.guest_nets
+        unasked_hubs = [name for name in hubs if name not in self.facts and name not in self.node_words]
+        if patterns and unasked_hubs:
+            terminal.warn(f"cannot ask {abbreviate_list(unasked_hubs)} for guests that your file lacks")
 
+        # A group's patterns can match nodes as well as guests, but only the file's nodes have become targets.
         nodes = census.list_running(self.facts).values()
-        unlisted = census.list_others(nodes, {*self.inventory.nodes, *self.node_words})
-        matching = [member.name for member in unlisted if matches(patterns, member.name.raw)]
+        other_members = census.list_others(nodes, {*self.inventory.nodes, *self.node_words})
+        matching = [member.name for member in other_members if matches(patterns, member.name.raw)]
         if matching:
             terminal.warn(
                 f"these nodes match too, but KEEP their access, because the file that you have trusted lacks them: "
@@ -288,7 +303,8 @@ class Revocation:
             )
 
     def confirm(self, consent: Consent) -> None:
-        """Ask the user about the guests and, if possible in the same question, about the keys."""
+        """Have the user agree to revoking the guests and, if possible in the same question, to signing the revocations
+        of the keys. `is_signing_agreed` tells `sign` whether the question has covered the keys."""
         signing = self.signing if self.keys else None
 
         # Don't ask for a signature that no node would accept. If there are guests too, `sign` makes this check later,
@@ -296,17 +312,18 @@ class Revocation:
         if signing and not self.guest_revocation.guests:
             signing.check_is_obeyed(signing.nodes.values())
 
-        # --yes confirms the guests, but never a signature that comes with a warning. A joint question would keep the
-        # guests connected until the user answers, so in that case `sign` asks about the keys.
+        # With --yes, the guests need no question, but a signature that comes with a warning still does. Leave the keys
+        # for `sign` to ask about, so that the guests don't stay connected while we wait for the answer.
         if signing and self.guest_revocation.guests and consent.yes and signing.warnings:
             signing = None
         consent.require_for_devices(self.guest_revocation, signing)
         self.is_signing_agreed = signing is not None
 
     def cut_off_guests(self) -> None:
-        """Have the serving nodes cut off the guests, and take those out of the mesh file."""
+        """Have the hubs cut off the guests, and delete the guests from the mesh file."""
         if self.guest_revocation.guests:
-            with self.session.forgiving():  # even with a full disk, a node can still take a signature
+            # Don't set aside a node that fails at this, say with a full disk. It can still take the signatures later.
+            with self.session.forgiving():
                 self.unconfirmed_guests = self.guest_revocation.carry_out(self.cut_off)
 
     def sign(self) -> None:
@@ -325,14 +342,17 @@ class Revocation:
     def list_unaffected_nodes(self) -> list[str]:
         """Return the nodes that accept our signature, and whose logins don't depend on any device that is revoked.
 
-        As long as there is one, `remove` can stop its nodes first, and still deliver the revocation afterwards.
+        If there is such a node, `remove` can stop wesher on the nodes that it retires, and still deliver the revocation
+        afterwards.
         """
         if self.signing is None:
             return []
         names = []
         for name, node in self.signing.nodes.items():
-            can_take = self.signing.ledger.signer in node.owners and name not in self.session.failures
-            if can_take and not any(map(self.outage.cuts, self.session.hosts[name].list_paths())):
+            if self.signing.ledger.signer not in node.owners or name in self.session.failures:
+                continue
+            login_paths = self.session.hosts[name].list_paths()
+            if not any(self.outage.cuts(path) for path in login_paths):
                 names.append(name)
         return names
 
@@ -346,7 +366,9 @@ class Revocation:
         reached = signing.deliver(self.session, self.signed)
         terminal.show(f"The revocation has reached {abbreviate_list(reached)}. Other nodes learn of it from them.")
 
-        locked_out = list_locked_out(self.keys, ledger)
+        locked_out = list_locked_out(self.keys, ledger)  # the names and tokens' patterns that have no valid key left
+
+        # A member without a login may trust only the other owners, and would then ignore our signature.
         has_other_owners = len(self.inventory.owners) > 1
         if has_other_owners and (ignoring := list_ignoring(self.session, signing.nodes, ledger.signer, locked_out)):
             terminal.warn(
@@ -354,7 +376,8 @@ class Revocation:
                 "another owner repeat it, or see the fix in: wesher-owner status"
             )
 
-        # A node that matches a revoked token's pattern may also have a valid key of its own, and then stays.
+        # Note which of the file's nodes are out. Matching a revoked token's pattern isn't enough for that, because the
+        # node may also have a valid key of its own.
         revoked_keys = {*self.keys, *ledger.find_revoked()}
         for node in self.inventory.nodes:
             if matches(locked_out, node) and ledger.find_keys(node).issubset(revoked_keys):
@@ -375,9 +398,11 @@ class Revocation:
         A node that we merely can't log in to doesn't count, because gossip still reaches it.
         """
         failure = self.session.failures.get(name)
-        if failure is None or name not in self.facts:
+        if failure is None or name not in self.facts:  # all is well there, or we have never heard from it
             return False
-        return self.facts[name].running is None or not isinstance(failure, Unreachable)
+        was_agent_silent = self.facts[name].running is None
+        is_login_lost = isinstance(failure, Unreachable)
+        return was_agent_silent or not is_login_lost
 
     @property
     def guests_in_doubt(self) -> list[ServedGuest]:

@@ -58,7 +58,9 @@ def check_is_owner(key: OwnerKey, inventory: Inventory) -> None:
 class Signing:
     """Collects decisions, and then signs and delivers them.
 
-    Each decision is entered in the `ledger`, so the next is checked against it. A conflict raises CommandError.
+    A *decision* is a statement that is about to be signed. The `ledger` knows what has been signed so far, and each
+    decision is entered in it, so the next is checked against it. A conflict raises CommandError. The *record* is the
+    file on this computer in which the user's commands note what they have signed.
     """
 
     key: OwnerKey
@@ -67,7 +69,7 @@ class Signing:
     ledger: Ledger
     decisions: list[Decision] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    _repeated: list[SignedStatement] = field(default_factory=list)  # valid already, but a node may lack them
+    _reused_approvals: list[SignedStatement] = field(default_factory=list)  # signed before, but a node may lack them
 
     @classmethod
     def open(cls, key: OwnerKey, inventory: Inventory, nodes: Mapping[str, Running]) -> Signing:
@@ -116,8 +118,9 @@ class Signing:
     def choose_address(self, name: str, reserved: Iterable[Address] = ()) -> Address:
         """Return the address for a new node. Raises CommandError if none is free.
 
-        The address in the file comes first. Next is the one that the node had before a rebuild, and last one that is
-        derived from its name. Those two must not be `reserved`, or be assigned to another node by the file or an owner.
+        If the file gives the node an address, it gets that. Otherwise it gets the address that it had before a rebuild,
+        or else an address that is derived from its name. In both of these cases, we skip the `reserved` addresses, and
+        any that the file or an owner has assigned to another node.
         """
         net = self.ledger.net
         fixed = self.inventory.addresses
@@ -136,7 +139,7 @@ class Signing:
             return former[-1]
 
         # An address that the nodes merely say is in use is avoided, unless no other is left.
-        claimed = self._list_used_addresses(name)
+        claimed = self._list_claimed_addresses(name)
         address = find_free_address(net, name, unavailable.union(claimed))
         if address is None:
             address = find_free_address(net, name, unavailable)
@@ -145,7 +148,10 @@ class Signing:
         return address
 
     def resolve_conflict(self, name: str, address: Address) -> Address | None:
-        """Return a free address if this one is approved for another name too, as two owners can do unawares."""
+        """Return a new address for the node if its `address` is approved for another name too, and otherwise None.
+
+        That happens when two owners approve nodes without knowing of each other's signatures.
+        """
         certificates = self.ledger.statements.certificates
         taken = {certificate.address for certificate in certificates if certificate.name.lower() != name.lower()}
         if address not in taken:
@@ -162,7 +168,7 @@ class Signing:
         if address not in self.ledger.net:
             raise CommandError(f"{address} is outside the overlay net {self.ledger.net}")
 
-    def _list_used_addresses(self, name: str) -> dict[Address, str]:
+    def _list_claimed_addresses(self, name: str) -> dict[Address, str]:
         """Return the addresses that the nodes say are in use under other names, each with a text of who says so.
 
         A member that a token has admitted doesn't count, because it moves out of the way.
@@ -215,12 +221,12 @@ class Signing:
         if countersign:
             existing = [signed for signed in existing if self.ledger.has_signed(signed)]
         if existing:
-            self._repeated += existing  # to be delivered again, without a new signature
+            self._reused_approvals += existing  # to be delivered again, without a new signature
             return
 
         name_in_mesh = former_name or name  # the other nodes don't know a new name yet
         self.check_address(name_in_mesh, address)
-        rival_claim = self._list_used_addresses(name_in_mesh).get(address)  # as in "web1 says that db1 has it"
+        rival_claim = self._list_claimed_addresses(name_in_mesh).get(address)  # as in "web1 says that db1 has it"
         if rival_claim:
             self.warnings.append(f"{name} gets the address {address}, but {rival_claim}")
 
@@ -232,8 +238,11 @@ class Signing:
     def approve_in_place(self, name: str, node: Running, former_holders: Mapping[Address, str] = {}) -> None:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
-        `former_holders` has the names that earlier owners have approved, by address. Adds a warning if the present
-        address is suspicious. Raises CommandError if the node isn't set up for this mesh.
+        The present address is only the node's word, so the user is warned in two cases: if it used to be approved for
+        another name, or if nobody has assigned it to this node and it doesn't follow from the node's name either.
+        `former_holders` maps addresses to the names for which earlier owners had approved them.
+
+        Raises CommandError if the node isn't set up for this mesh.
         """
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
@@ -242,9 +251,8 @@ class Signing:
         certified_address = certificate.address if certificate else None
         address = node.address
         former_holder = former_holders.get(address)
-        is_assigned = (
-            address in (self.inventory.addresses.get(name.lower()), certified_address) or former_holder == name
-        )
+        address_in_file = self.inventory.addresses.get(name.lower())
+        is_assigned = address in (address_in_file, certified_address) or former_holder == name
 
         if former_holder not in (None, name):
             self.warnings.append(f"{name} asks for {address}, which was approved for {Name(former_holders[address])}")
@@ -268,7 +276,7 @@ class Signing:
                 continue
 
             self.revoke(old_key)
-            members = chain_members(self.nodes.values())
+            members = chain_members(self.nodes.values())  # a member has a `signer` if it is approved
             if any(member.name.raw == name and member.state == "alive" and member.signer for member in members):
                 self.warnings.append(f"a node called {name} is in the mesh right now, and this locks it out")
 
@@ -281,8 +289,10 @@ class Signing:
     ) -> None:
         """Decide to revoke a key, unless this batch does so already.
 
-        The question shows the `action` with the key's names, or with the text `unknown` if it has none. Unless it
-        `is_recorded`, the revocation stays out of the owner's record.
+        In the table that the user confirms, the key's row shows the `action` and the names for which the key has been
+        signed. If there are no such names, it shows the text `unknown` instead.
+
+        Pass `is_recorded=False` for a revocation that may never be used, to keep it out of the record for now.
         """
         statement = make_unsigned_revocation(key)
         if any(decision.statement == statement for decision in self.decisions):
@@ -300,10 +310,12 @@ class Signing:
     def sign(
         self, *notes: terminal.Shown, yes: bool, reach: Sequence[terminal.Shown] = (), lines: Sequence[str] = ()
     ) -> list[SignedStatement]:
-        """Ask the user, and then sign and record the decisions, if there are any. Further `lines` go into the record.
+        """Have the user confirm the decisions, if there are any, and then sign them and add them to the record. Return
+        the signed statements, in the order of the decisions.
 
-        `reach` describes the access that the rules will give to the new names. It is shown first, because it may be
-        long enough to push the decisions off the screen. The `notes` are shown below the decisions.
+        The user first sees `reach`, a description of the access that the rules will give to the nodes being approved.
+        It comes first because it may be long enough to push the decisions off the screen. The `notes` are shown below
+        the decisions. `lines` are extra entries for the record, such as the note that one key replaces another.
 
         Raises CommandError if the user declines, or if no node has our key as an owner.
         """
@@ -318,13 +330,14 @@ class Signing:
         return self.sign_as_agreed(lines)
 
     def sign_as_agreed(self, lines: Sequence[str] = ()) -> list[SignedStatement]:
-        """Sign and record without asking. The user must have agreed to the decisions, and seen the warnings."""
+        """Sign the decisions without asking, add them and any extra `lines` to the record, and return the signed
+        statements. The user must have agreed to the decisions, and seen the warnings."""
         net = self.ledger.net
         signed = self.key.sign(net, [decision.statement for decision in self.decisions])
 
         record_lines = [decision.line for decision in self.decisions]
         record_lines += lines
-        self.key.add_to_record(net, [line for line in record_lines if line])
+        self.key.add_to_record(net, [line for line in record_lines if line])  # an unrecorded decision has ""
         return signed
 
     def deliver(
@@ -349,10 +362,13 @@ class Signing:
         return list(answers)
 
     def _list_missed(self, node: Running) -> list[SignedStatement]:
-        """Return the earlier revocations that a node lacks, and likewise the approvals that this batch repeats."""
+        """Return the statements from before this batch that a node lacks, so that they can be delivered with it.
+
+        We look at all revocations, but only at the approvals that `approve` has reused instead of signing them again.
+        """
         held = set(node.statements)
         missed = []
-        for signed in (*self.ledger.statements.revocations, *self._repeated):
+        for signed in (*self.ledger.statements.revocations, *self._reused_approvals):
             # The node would refuse the whole batch over one signature by an owner that it doesn't have.
             if signed not in held and is_signed(node.owners, self.ledger.net, signed.statement, signed.signature):
                 missed.append(signed)

@@ -21,7 +21,7 @@ from wesher.owner.views.members import quote_unsigned
 
 
 def change_each(session: Session, activity: str, words: Mapping[str, Sequence[str]]) -> None:
-    """Run `wesher set` with each node's words, one node at a time.
+    """Run `wesher set` on one node at a time. `words` has the arguments for each node, by its name.
 
     Raises CommandError as soon as a node fails, unless the node runs in a container. A container can't change its own
     settings, and names the variables that it needs instead. So we go on, and raise one error for all containers at
@@ -34,7 +34,7 @@ def change_each(session: Session, activity: str, words: Mapping[str, Sequence[st
         if isinstance(session.failures.get(name), InContainer):
             containers.append(name)
         else:
-            session.require([name], "stopped")
+            session.require([name], consequence="stopped")
 
     if containers:
         raise CommandError(
@@ -50,7 +50,7 @@ def survey_all(session: Session, names: Collection[str]) -> dict[str, Running]:
         return retry(START_TIMEOUT_S, lambda: read_running(host, with_statements=True))
 
     nodes = session.each("reading its state", read, names)
-    session.require(names, "stopped")
+    session.require(names, consequence="stopped")
     return nodes
 
 

@@ -111,9 +111,10 @@ def approve_again(signing: Signing, leavers_statements: Statements) -> list[Cert
 
 
 def sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statements) -> None:
-    """Add to the new key's batch all the former owners' revocations, and an approval for each node that stays.
+    """Fill the batch that the user's new key signs when it replaces the former owners.
 
-    Without those revocations, nodes that were renamed or stolen would reappear as failed members.
+    The batch gets an approval for each node that stays, and repeats all the former owners' revocations. Without the
+    revocations, nodes that were renamed or stolen would reappear as failed members.
 
     Each node is checked against two sources. The record of the user's `old_key` is trusted, because the user's own
     commands have written it. The former certificates aren't, because an attacker may have signed them with a stolen
@@ -125,7 +126,8 @@ def sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statements
     old_record = old_key.read_record(net)
     revoked_keys = old_record.revoked | {encode_key(key) for key in former_statements.revoked}
 
-    # The revoked guests and the addresses from --at have no signatures, so they are just copied to the new record.
+    # The old record also has entries that involve no signature: revoked guests, and the addresses that the user has
+    # given for nodes with --at. These are just copied to the new key's record.
     lines = [f"revoked-guest {key}" for key in sorted(old_record.revoked_guests)]
     lines += [f"at {contact} {key}" for key, contact in old_record.contacts.items()]
     signing.key.add_to_record(net, lines)
@@ -156,5 +158,5 @@ def sign_anew(signing: Signing, old_key: OwnerKey, former_statements: Statements
     for name, node in signing.nodes.items():
         if (name, node.public_key) not in formerly_approved and not signing.find_certificate(name, node.public_key):
             signing.warnings.append(f"no approval is known for the key of {name}; make sure that it was not revoked")
-        holders = {other.address: other.name for other in certificates if other.name != name}
-        signing.approve_in_place(name, node, holders | recorded_holders)
+        certified_holders = {other.address: other.name for other in certificates if other.name != name}
+        signing.approve_in_place(name, node, former_holders=certified_holders | recorded_holders)

@@ -17,13 +17,13 @@ def make_app_settings(file: MeshFile, name: str, private_key: str, hub_key: byte
     commands that it finds in a configuration.
     """
     entry = file.inventory.guests[name]
-    served = file.inventory.guest_nets[entry.via]
-    hub_address = served.net[1]  # it takes the first host address of its guests' network
+    guest_net = file.inventory.guest_nets[entry.via]
+    hub_address = guest_net.net[1]  # it takes the first host address of its guests' network
     return AppSettings(
         private_key=private_key,
         address=entry.address,
         peer_key=encode_key(hub_key),
-        endpoint=str(served.endpoint),
+        endpoint=str(guest_net.endpoint),
         reach=select_guest_routes(file, entry.via)[name],
         name_server=hub_address if entry.has_names else None,
         has_exit=entry.has_exit,
