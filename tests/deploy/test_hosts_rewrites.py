@@ -78,6 +78,7 @@ def test_later_rewrites_are_undone_with_or_without_the_daemon_until_the_node_lea
     rewrite_in_every_way()
 
     machine.run_ok("wesher", "leave")
+    assert machine.run_ok("systemctl", "list-units", "--failed", "--no-legend", "wesher*") == ""
     assert machine.run("systemctl", "is-active", "wesher-hosts.path").status != 0
     machine.run_ok("sh", "-ec", REWRITES["replaced"])
     machine.run_ok("systemctl", "start", "wesher-hosts")

@@ -237,6 +237,8 @@ def stop_guarding_at_boot(helper_unit: str) -> None:
             os.rmdir(os.path.dirname(_HOSTS_LINK))
         units.append("wesher-hosts.path")
     run_program("systemctl", "stop", *units)
+    # The helper's exit changes the hosts file, so the unit may have been running. A stopped oneshot counts as failed.
+    run_program("systemctl", "reset-failed", *units)
 
 
 def _guard_at_boot(helper_unit: str) -> None:
