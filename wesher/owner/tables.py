@@ -18,7 +18,8 @@ _GAP_WIDTH: Final = 2
 def format_table(rows: Sequence[Sequence[Span]], max_width: int | None) -> Iterator[str]:
     """Yield the lines of a table that is at most `max_width` columns wide, or has no limit if that is None.
 
-    A long cell folds within its column, so it is never cut short, and can't start a line as another node.
+    A long cell wraps within its column, so it is never cut short. Nor can a node's text spill over to the start of a
+    line, where it could pass for another node's row.
     """
     columns = zip_longest(*rows, fillvalue=Span(""))
     widths = [max(cell_len(cell.text) for cell in column) for column in columns]
@@ -26,14 +27,16 @@ def format_table(rows: Sequence[Sequence[Span]], max_width: int | None) -> Itera
     # Going from the narrowest column to the widest, each gets at most an equal share of the room that is left.
     if max_width is not None:
         room = max_width - _GAP_WIDTH * (len(widths) - 1)
-        for position, column in enumerate(sorted(range(len(widths)), key=widths.__getitem__)):
-            share = max(room // (len(widths) - position), 2)  # a single character can take two columns
+        narrowest_first = sorted(range(len(widths)), key=widths.__getitem__)
+        for position, column in enumerate(narrowest_first):
+            columns_left = len(widths) - position
+            share = max(room // columns_left, 2)  # at least 2, because a single character can be that wide
             widths[column] = min(widths[column], share)
             room -= widths[column]
 
     for row in rows:
         folded_cells = [_fold(cell.text, width) for cell, width in zip(row, widths, strict=False)]
-        for texts in zip_longest(*folded_cells, fillvalue=""):
+        for texts in zip_longest(*folded_cells, fillvalue=""):  # one line of the row, with a piece of each cell
             line = ""
             padding = 0
             for text, cell, width in zip(texts, row, widths, strict=False):

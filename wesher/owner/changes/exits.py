@@ -1,5 +1,10 @@
 """Which of the nodes' public addresses an exit node should filter, and how that differs from what it does.
 
+An *exit node* is a hub through which guests reach the internet, including the other nodes' public addresses. Its
+*filter* applies those nodes' access rules there, so that a guest can't get around them. Each *entry* of the filter has
+a node, one of its addresses, its rules, and its *public ports*, which any guest may reach. Entries only ever close
+ports: an address without one is open, and `ExitFilter.restrict` adds entries.
+
 An exit node takes part in a change even if the user has only chosen other nodes, because it enforces their rules.
 
 It never forgets an address by itself. The node may merely be unreachable, another owner's ssh may know it by another
@@ -57,11 +62,14 @@ class ExitChange:
 
     @cached_property
     def closing(self) -> ExitFilter | None:
-        """The filter for the first step of a rollout, which closes all that the `wanted` one does, and opens nothing
-        yet. It is None if there is nothing to close."""
+        """The filter for the first step of a rollout, or None if that step would close nothing to any of the `guests`.
+
+        It opens nothing yet, and closes everything that the `wanted` filter does, except at the `spared` addresses.
+        """
         closing = self.present.restrict(entry for entry in self.wanted.entries if entry.address not in self.spared)
         if closing == self.present:
             return None
+        # The added entries may only repeat what is closed already, so compare what each guest can reach.
         is_stricter = any(
             closing.find_open_ports(guest) != self.present.find_open_ports(guest) for guest in self.guests
         )
@@ -72,7 +80,11 @@ class ExitChange:
         return all(self.wanted.find_open_ports(guest) == self.narrowed.find_open_ports(guest) for guest in self.guests)
 
     def list_changes(self) -> list[GuestChange]:
-        """Return what the change opens and closes for each guest. The list is empty if there is nothing to do."""
+        """Return the lines of a plan that say what the change opens and closes for each guest.
+
+        If no guest is affected, but the filter's nodes, addresses or public ports change, a single line says so.
+        Otherwise the list is empty, and there is nothing to do.
+        """
         if self.present == self.wanted:
             return []
 
@@ -92,19 +104,20 @@ class ExitChange:
                     addresses_by_effect.setdefault(f"OPENS {describe_ports(opened)}", []).append(address)
 
             for effect, addresses in addresses_by_effect.items():
-                places = abbreviate_list([self._places[address] for address in addresses], _MAX_NAMED_ADDRESSES)
+                labels = [self._address_labels[address] for address in addresses]
+                places = abbreviate_list(labels, _MAX_NAMED_ADDRESSES)
                 changes.append(GuestChange(self.hub, guest, f"its exit {effect} at {places}"))
 
-        if not changes and _list_listings(self.present) != _list_listings(self.wanted):
+        if not changes and _strip_rules(self.present) != _strip_rules(self.wanted):
             changes.append(GuestChange(self.hub, "", "updates the nodes' public addresses and ports for its exit"))
         return changes
 
     @cached_property
-    def _places(self) -> Mapping[IPv4Address, str]:
+    def _address_labels(self) -> Mapping[IPv4Address, str]:
         return self.narrowed.describe_addresses()
 
 
-def _list_listings(exit_filter: ExitFilter) -> set[PublicAddress]:
+def _strip_rules(exit_filter: ExitFilter) -> set[PublicAddress]:
     """Return a filter's nodes, addresses and public ports, without its rules. A change of rules only deserves a line in
     a plan if it opens or closes something for a present guest."""
     return {replace(entry, allow=NO_RULES) for entry in exit_filter.entries}
@@ -132,31 +145,33 @@ def compare_exits(
     """Yield a change for each exit node whose filter is out of date.
 
     The filter must fit the rules that the `chosen` nodes are about to get, and the rules that the others have now.
-    `released` are nodes' former addresses, which it may forget. With `only`, it merely gains the addresses of those
-    nodes, so that nothing opens.
+    `released` are former addresses of nodes, which the filter may forget because the user has named them in --open.
+    If `only` names any nodes, the filter just gains the entries for those nodes, and so opens nothing.
     """
     hubs = [hub for hub in list_exit_nodes(file) if fleet.is_in_mesh(hub) and fleet.facts[hub].exit_filter is not None]
     if not hubs:
         return
-    sightings = _sight_nodes(file, fleet, set(chosen))
+    node_infos = _collect_node_info(file, fleet, set(chosen))
 
     for hub in hubs:
-        entries = file.inventory.list_guests_of(hub)
-        guests = {name for name, entry in entries.items() if entry.has_exit}
+        # The guests that use this exit: those that the file gives it to, and those that have it now.
+        guests_in_file = file.inventory.list_guests_of(hub)
+        guests = {name for name, guest in guests_in_file.items() if guest.has_exit}
         guests.update(guest.name.raw for guest in fleet.facts[hub].guests if guest.has_exit and guest.is_from_file)
 
-        # If the guests are moving here, the addresses that only their former exit node remembers come along.
-        keys = {entry.public_key for entry in entries.values()}
-        former_hubs = [served.via for served in fleet.guests if served.guest.public_key in keys]
-        remembered = []
-        for name in dict.fromkeys((hub, *former_hubs)):
+        # Start from the entries of the hub's present filter. If guests are moving here, add those of the hubs that
+        # serve them now, which may know addresses that this one doesn't.
+        guest_keys = {guest.public_key for guest in guests_in_file.values()}
+        present_hubs = [served.via for served in fleet.guests if served.guest.public_key in guest_keys]
+        old_entries = []
+        for name in dict.fromkeys((hub, *present_hubs)):
             for entry in (fleet.facts[name].exit_filter or ExitFilter()).entries:
                 if entry.node != hub and str(entry.address) not in released:
-                    remembered.append(entry)
+                    old_entries.append(entry)
 
-        others = {name: sighting for name, sighting in sightings.items() if name != hub}
+        others = {name: info for name, info in node_infos.items() if name != hub}
         present = fleet.facts[hub].exit_filter or ExitFilter()
-        wanted = _make_filter(file, NameIndex(guests), others, remembered)
+        wanted = _make_filter(file, NameIndex(guests), others, old_entries)
         if only:
             wanted = present.restrict(entry for entry in wanted.entries if entry.node in only)
         change = ExitChange(hub, sorted(guests), present, wanted)
@@ -164,26 +179,29 @@ def compare_exits(
             yield change
 
 
-class _Sighting(NamedTuple):
+class _NodeInfo(NamedTuple):
     """What a survey has learned about one of the file's nodes. `policy` is None if its rules are unknown."""
 
     addresses: Collection[IPv4Address]
     policy: Policy | None
 
 
-def _sight_nodes(file: MeshFile, fleet: Fleet, chosen: Collection[str]) -> dict[str, _Sighting]:
-    """Return the public addresses of each of the file's nodes, and the policy that it has after the change. An address
-    counts if any source has it: ssh's configuration, the file, or the node itself."""
+def _collect_node_info(file: MeshFile, fleet: Fleet, chosen: Collection[str]) -> dict[str, _NodeInfo]:
+    """Return the public addresses of each of the file's nodes, and the policy that it has after the change.
+
+    An address counts if any source has it: ssh's configuration, the file, or the node itself. The policy is None if the
+    node hasn't answered as a member of this mesh, or if its rules are invalid.
+    """
     net = file.inventory.net
-    written = file.public_addresses
-    sightings = {}
-    for name in dict.fromkeys((*file.inventory.nodes, *written)):
-        candidates = [*fleet.looked_up.get(name, ()), *map(str, written.get(name, ()))]
-        settings = file.select_written(name)
+    addresses_in_file = file.public_addresses
+    node_infos = {}
+    for name in dict.fromkeys((*file.inventory.nodes, *addresses_in_file)):
+        candidates = [*fleet.looked_up.get(name, ()), *map(str, addresses_in_file.get(name, ()))]
+        settings = file.select_written(name)  # the file's settings, unless the node can tell us its own
         policy = None
         if fleet.is_in_mesh(name):
             facts = fleet.facts[name]
-            is_changing = name in chosen and not facts.is_container
+            is_changing = name in chosen and not facts.is_container  # a container can't change its settings
             settings = predict_settings(file, facts) if is_changing else facts.saved_settings
             candidates += map(str, facts.public_addresses[:_MAX_REPORTED_ADDRESSES])
             policy = None if settings.is_invalid("allow") else Policy.of(settings)
@@ -195,51 +213,54 @@ def _sight_nodes(file: MeshFile, fleet: Fleet, chosen: Collection[str]) -> dict[
                 address = IPv4Address(text)
                 if not is_private(address) and not (net and address in net):
                     addresses.add(address)
-        sightings[name] = _Sighting(addresses, policy)
-    return sightings
+        node_infos[name] = _NodeInfo(addresses, policy)
+    return node_infos
 
 
 def _make_filter(
-    file: MeshFile, guests: NameIndex, sightings: Mapping[str, _Sighting], remembered: Sequence[PublicAddress]
+    file: MeshFile, guests: NameIndex, node_infos: Mapping[str, _NodeInfo], old_entries: Sequence[PublicAddress]
 ) -> ExitFilter:
     """Return the filter that applies the other nodes' rules to an exit node's `guests`, at those nodes' public
     addresses.
 
-    `sightings` has each node's addresses and policy. `remembered` are the entries of the present filter, whose
-    addresses stay filtered even if no node is seen there now.
+    `node_infos` has each node's addresses and policy. `old_entries` are those that are in force now. Their addresses
+    stay filtered even if no node is seen there any more, unless their node is known to have no rules.
     """
-    remembered_by_node: dict[str, list[PublicAddress]] = {}
-    for entry in remembered:
-        remembered_by_node.setdefault(entry.node, []).append(entry)
+    old_entries_by_node: dict[str, list[PublicAddress]] = {}
+    for entry in old_entries:
+        old_entries_by_node.setdefault(entry.node, []).append(entry)
 
     @cache  # many nodes share a policy
     def select_rules(policy: Policy) -> str:
-        """Return all that the exit node needs: the rules for the node itself, with only the names of its own guests."""
+        """Return the part of a node's rules that the exit node needs, as text. It leaves out the rules for subnets, and
+        all names that match none of the `guests`."""
         grants = []
         for grant in policy.grants:
-            if grant.target.destination is None:
+            if grant.target.destination is None:  # it opens the node itself, and not a subnet
                 grants.append(grant.with_names(name for name in grant.names if guests.select([name])))
         return Policy.granting(grants).format_rules()
 
     entries: list[PublicAddress] = []
-    for node, sighting in sightings.items():
-        old_entries = remembered_by_node.get(node, [])
-        policy = sighting.policy or file.select_policy(node)
-        if policy.is_wide_open:
-            if sighting.policy is None:  # the node may still have rules, which were set by hand or earlier
-                entries += old_entries
+    for node, info in node_infos.items():
+        nodes_old_entries = old_entries_by_node.get(node, [])
+        policy = info.policy or file.select_policy(node)
+        if policy.is_wide_open:  # a node without rules needs no entries
+            # If only the file says so, the node may still have rules, which were set by hand or by an earlier file.
+            if info.policy is None:
+                entries += nodes_old_entries
             continue
 
         allow = select_rules(policy)
         public_ports = file.select_public_ports(node)
-        for address in sorted({*sighting.addresses, *(entry.address for entry in old_entries)}):
+        for address in sorted({*info.addresses, *(entry.address for entry in nodes_old_entries)}):
             entries.append(PublicAddress(node=node, address=address, allow=allow, public_ports=public_ports))
 
-    # A former node's address keeps only its public ports, until a node with rules turns up there, as after a rename.
-    known_places = {(entry.node, entry.address) for entry in remembered}
-    taken_over = {entry.address for entry in entries if (entry.node, entry.address) not in known_places}
-    for entry in remembered:
-        if entry.node not in sightings and entry.address not in taken_over:
+    # At the address of a node that has left the file, everything but the public ports is closed. That ends once another
+    # node gets a new entry for the same address, as happens after a rename.
+    old_pairs = {(entry.node, entry.address) for entry in old_entries}
+    reassigned_addresses = {entry.address for entry in entries if (entry.node, entry.address) not in old_pairs}
+    for entry in old_entries:
+        if entry.node not in node_infos and entry.address not in reassigned_addresses:
             public_ports = intersect_ports(entry.public_ports, file.select_public_ports(entry.node))
             entries.append(replace(entry, allow=NO_RULES, public_ports=public_ports))
     return ExitFilter().restrict(entries)

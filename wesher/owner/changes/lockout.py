@@ -3,7 +3,7 @@
 A node can't do that alone. If the owner's computer is a guest, the node sees a guest like any other, and dropping a
 guest is meant to end its connections. So each node's change is checked against the paths that this computer sees its
 logins take, and against the path that the node reports for its own login. The latter also covers a virtual machine
-behind the guest's address.
+behind the guest's address. A *path* is here the TCP connection of a login: its source address, target address and port.
 
 Whether a node is held back only depends on this computer and on that very node, so none can hold up another.
 """
@@ -61,17 +61,22 @@ class LockoutGuard:
     def find_lockout(self, node: Facts, new: Settings, served: Sequence[Guest]) -> Lockout | None:
         """Return a login that the node would no longer let through with the `new` settings, if there is one.
 
-        `served` are the guests that it will then serve itself, under the names that those settings know them by.
+        `served` are the guests whose hub the node will then be, with the names that they have in the `new` settings.
         """
         before = Policy.of(node.saved_settings)
         after = Policy.of(new)
         for path in self._list_paths(node, after):
             source = self._name_source(node, path)
-            if not source or self._may_cut_off(source, path):
+            if not source:  # it comes from outside the mesh or from the node itself, so no access rule applies
                 continue
-            # A hub advertises its guests' network so that replies find them.
+            if self._may_cut_off(source, path):
+                continue
+
+            # Replies only find their way back to a guest as long as its hub advertises the guests' network.
             loses_replies = before.advertises(path.source) and not after.advertises(path.source)
-            if loses_replies or (self._may_carry(node, path) and not self._is_kept(node, after, served, path)):
+            if loses_replies:
+                return Lockout(source, path)
+            if self._may_carry(node, path) and not self._still_works(node, after, served, path):
                 return Lockout(source, path)
         return None
 
@@ -79,8 +84,9 @@ class LockoutGuard:
         """Return the `wanted` settings, but with any guest that one of our logins comes from put back, along with the
         route to it.
 
-        This is for the fallback that only takes access away. Without it, a hostile node that calls the owner's own
-        guest revoked would make that step a lock-out everywhere, and so keep all nodes from closing anything.
+        This is for the fallback that only takes access away. A hostile node could claim that the owner's own guest is
+        revoked, so that every node's `wanted` settings drop it. Unless we put it back, each node's change would then be
+        refused as a lock-out, and no node would close anything.
         """
         present = node.saved_settings
         guests_by_address: dict[Address, GuestAddress] = {guest.address: guest for guest in present.guests}
@@ -89,12 +95,15 @@ class LockoutGuard:
             if guest is None or guest in wanted.guests or self._may_cut_off(guest.name, path):
                 continue
 
+            # Put the guest back, in place of any entry that has taken its name or its address.
             others = [other for other in wanted.guests if other.name != guest.name and other.address != guest.address]
             wanted = wanted.with_values({"guests": describe_value((*others, guest))})
-            for name in ROUTE_SETTINGS:
-                is_needed = covers(present.list_subnets(name), guest.address)
-                if is_needed and not covers(wanted.list_subnets(name), guest.address):
-                    wanted = wanted.with_values({name: present.get_explicit(name)})
+
+            # A setting that would lose its route to the guest keeps its whole present value.
+            for setting in ROUTE_SETTINGS:
+                has_route_now = covers(present.list_subnets(setting), guest.address)
+                if has_route_now and not covers(wanted.list_subnets(setting), guest.address):
+                    wanted = wanted.with_values({setting: present.get_explicit(setting)})
         return wanted
 
     def list_endangered_guests(self, change: HubChange) -> dict[Guest, Lockout]:
@@ -104,13 +113,16 @@ class LockoutGuard:
         endangered = {}
         for path in self._list_paths(change.facts):
             guest = served.get(path.source)
-            if guest and not self._may_cut_off(guest.name.raw, path) and not _keeps_tunnel(change, guest, path):
+            if guest and not self._may_cut_off(guest.name.raw, path) and not _survives_hub_change(change, guest, path):
                 endangered[guest] = Lockout(guest.name.raw, path)
         return endangered
 
     def list_endangered_addresses(self, change: ExitChange) -> dict[Address, Lockout]:
-        """Return the nodes' public addresses that we log in to through this exit node, and that its new filter would
-        close to us, during the change or afterwards. Each comes with that login."""
+        """Return the nodes' public addresses that an exit node's new filter would close to our logins, during the
+        `change` or afterwards. Each address comes with the login that it would cut off.
+
+        This matters if our computer is a guest that reaches the internet, and so those addresses, through that exit.
+        """
         all_paths = self.fleet.login_paths
         reported = self.fleet.reported_paths.get(change.hub)
         endangered: dict[Address, Lockout] = {}
@@ -118,13 +130,16 @@ class LockoutGuard:
             if not guest.has_exit or guest.address is None:
                 continue
             paths = [path for path in self._paths_from_outside if path.source == guest.address]
-            if not paths and reported and reported.source == guest.address:  # we are in a virtual machine on the guest
+            if not paths and reported and reported.source == guest.address:
+                # The exit node sees our login come from the guest, although our own address is another. So we are in a
+                # virtual machine on the guest, and all our logins leave through it.
                 paths = [path._replace(source=guest.address) for path in all_paths]
 
             name = guest.name.raw
-            new_name = self._file_guests.get(guest.address, name)
+            new_name = self._guest_names_in_file.get(guest.address, name)
             for path in paths:
-                if covers(guest.reach, path.target) or self._may_cut_off(name, path):
+                bypasses_exit = covers(guest.reach, path.target)  # the target is in the mesh, or in one of its subnets
+                if bypasses_exit or self._may_cut_off(name, path):
                     continue
                 is_open_now = change.present.is_open(name, path.target, path.port)
                 is_open_meanwhile = change.narrowed.is_open(name, path.target, path.port)
@@ -147,7 +162,7 @@ class LockoutGuard:
         return {certificate.address: certificate.name for certificate in Statements(signed).certificates}
 
     @cached_property
-    def _file_guests(self) -> Mapping[Address, str]:
+    def _guest_names_in_file(self) -> Mapping[Address, str]:
         return {entry.address: name for name, entry in self._inventory.guests.items()}
 
     @cached_property
@@ -160,17 +175,17 @@ class LockoutGuard:
     @cached_property
     def _paths_from_outside(self) -> Sequence[LoginPath]:
         """The paths that don't start at a node, and so may start at a guest."""
-        return [path for path in self.fleet.login_paths if not self._is_in_mesh(path.source)]
+        return [path for path in self.fleet.login_paths if not self._is_overlay_address(path.source)]
 
     def _list_paths(self, node: Facts, after: Policy | None = None) -> list[LoginPath]:
-        """Return the paths of the logins that may go to or through the node, including the one that it reports for its
-        own.
+        """Return the paths of the logins that a change to this node may affect.
 
-        Given the policy that it has `after` the change, a node that is no gateway is only checked against the logins to
-        itself, which keeps a large mesh quick.
+        By default, those are all our logins, plus the path that the node reports for our login to it. To keep a large
+        mesh quick, pass the node's policy `after` the change: if the node is no gateway either before or after it, the
+        logins to other targets are left out.
         """
-        is_plain_node = after is not None and not after.subnets and not node.saved_settings.routes
-        if is_plain_node and node.running:  # it forwards nothing, so only the logins to itself count
+        is_never_gateway = after is not None and not after.subnets and not node.saved_settings.routes
+        if is_never_gateway and node.running:  # it forwards nothing, so only the logins to itself count
             paths = list(self._paths_by_target.get(node.running.address, ()))
         else:
             paths = list(self.fleet.login_paths)
@@ -180,12 +195,14 @@ class LockoutGuard:
         return paths
 
     def _may_cut_off(self, source: str, path: LoginPath) -> bool:
-        """Return whether --cut-off has the login's source: its name, its address, or the file's name for that guest,
-        which may be a new one."""
-        names = {source, str(path.source), self._file_guests.get(path.source, source)}
+        """Return whether the user has allowed this login to be cut off, by naming its source in --cut-off.
+
+        They may give the source's present name (`source`), its address, or a guest's new name in the mesh file.
+        """
+        names = {source, str(path.source), self._guest_names_in_file.get(path.source, source)}
         return not names.isdisjoint(self.cut_off)
 
-    def _is_in_mesh(self, address: Address) -> bool:
+    def _is_overlay_address(self, address: Address) -> bool:
         return self._inventory.net is not None and address in self._inventory.net
 
     def _name_source(self, node: Facts, path: LoginPath) -> str:
@@ -195,7 +212,7 @@ class LockoutGuard:
         Return "" if it comes from outside the mesh, or from this very node, because no access rule applies to such a
         login.
         """
-        if self._is_in_mesh(path.source):
+        if self._is_overlay_address(path.source):
             name = self._node_names.get(path.source, str(path.source))
             return "" if name == node.name.raw else name
 
@@ -203,19 +220,21 @@ class LockoutGuard:
             if guest.address == path.source:
                 return guest.name.raw
         admitted_guests = Policy.of(node.saved_settings).guests_by_address
-        return admitted_guests.get(path.source) or self._file_guests.get(path.source, "")
+        return admitted_guests.get(path.source) or self._guest_names_in_file.get(path.source, "")
 
     def _may_carry(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node itself, or may go through it into one of its subnets."""
-        if self._is_own_address(node, path):
+        if self._ends_at_node(node, path):
             return True
-        # The subnet may have several gateways, or the login may not come this way, so the node must let it in today.
+
+        # Advertising the target's subnet isn't enough, since the login may use another gateway, or none. It can only be
+        # passing through this node if the node lets it in today, by its saved settings or by those in force.
         policies = Policy.of(node.saved_settings), Policy.of(node.settings_in_force)
         return any(policy.advertises(path.target) and self._lets_in(policy, node.guests, path) for policy in policies)
 
-    def _is_own_address(self, node: Facts, path: LoginPath) -> bool:
+    def _ends_at_node(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node's overlay address."""
-        if not self._is_in_mesh(path.target):
+        if not self._is_overlay_address(path.target):
             return False
         if node.running:
             return path.target == node.running.address
@@ -226,32 +245,33 @@ class LockoutGuard:
         reported = self.fleet.reported_paths.get(node.name.raw)
         return reported is not None and reported.target == path.target
 
-    def _is_kept(self, node: Facts, after: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
+    def _still_works(self, node: Facts, after: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
         """Return whether a login that goes to or through the node still works once the node has the policy `after`, and
         serves the `served` guests."""
         before = Policy.of(node.saved_settings)
-        if not self._is_in_mesh(path.target) and not after.advertises(path.target):
-            return False
+        if not self._is_overlay_address(path.target) and not after.advertises(path.target):
+            return False  # the target is in a subnet, and the node stops being its gateway
 
-        # A guest's replies must keep going to its present hub. That hub would refuse to give up the guest, but only if
-        # we can log in to it.
+        # If the login comes from another hub's guest, this node must go on routing the replies to that hub. The hub's
+        # own check would refuse to give the guest up, but we can't rely on it, as we may be unable to log in there.
         is_served_here = any(guest.address == path.source for guest in node.guests)
-        if not is_served_here and not self._is_in_mesh(path.source):
+        if not is_served_here and not self._is_overlay_address(path.source):
             old_gateways = before.list_gateways(path.source)
             new_gateways = after.list_gateways(path.source)
             if old_gateways and not any(overlaps(new_gateways, gateway) for gateway in old_gateways):
                 return False
 
-        is_from_unknown_node = self._is_in_mesh(path.source) and path.source not in self._node_names
+        is_from_unknown_node = self._is_overlay_address(path.source) and path.source not in self._node_names
         if not is_from_unknown_node:
             return self._lets_in(after, served, path)
 
         # We don't know the source's name, perhaps because a token has admitted it. The node's agent does, and makes
-        # this check itself. Without the agent, no name at all may lose the port.
+        # this check itself. If the agent isn't running, the login is only safe if nobody at all loses its port.
         if node.running:
             return True
         login = Target.at(path.port, path.target)
-        return not any(loss.target.intersect(login) for loss in before.list_gains(since=after))
+        losses = before.list_gains(since=after)  # what is allowed before the change, but not after it
+        return not any(loss.target.intersect(login) for loss in losses)
 
     def _lets_in(self, policy: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
         """Return whether a node with this policy accepts the login. `served` are the guests that it serves."""
@@ -259,39 +279,40 @@ class LockoutGuard:
         source: Source | None
         if path.source in self._node_names:
             source = FromNode(self._node_names[path.source])
-        elif self._is_in_mesh(path.source):
-            source = STRANGER
+        elif self._is_overlay_address(path.source):
+            source = STRANGER  # a node whose name we don't know
         elif own_guest:
             source = FromGuest(own_guest.name.raw)
-        else:
+        else:  # another hub's guest, or a host in a subnet. It is None if the node accepts no packets from there.
             source = policy.identify(path.source)
         return source is not None and policy.allows(source, Target.at(path.port, path.target))
 
 
-def _keeps_tunnel(change: HubChange, guest: Guest, path: LoginPath) -> bool:
+def _survives_hub_change(change: HubChange, guest: Guest, path: LoginPath) -> bool:
     """Return whether a login that comes from this guest goes on working at every step of the hub's `change`, without a
     new configuration on the device."""
-    if change.missing_key:
+    if change.missing_key:  # the hub gets another guest-key than the one by which the device knows it
         return False
 
     # Find the guest as the hub serves it throughout the change.
     interface = change.facts.guest_interface
-    if not guest.is_from_file:  # it stays as it is, unless the file adopts it
-        remaining = _find_by_key(change.wanted.guests, guest.public_key) or guest
+    if not guest.is_from_file:  # it was added by hand, and stays as it is unless the file now lists it
+        during_change = _find_by_key(change.wanted.guests, guest.public_key) or guest
     elif interface is None or (interface.net, interface.port) != (change.wanted.net, change.wanted.port):
-        return False
-    elif staying := _find_by_key(change.staying, guest.public_key):
-        remaining = staying
+        return False  # the hub's interface is new, or gets another network or port
+    elif restricted := _find_by_key(change.staying, guest.public_key):
+        during_change = restricted  # it keeps its tunnel, with only the rights that it has both before and afterwards
     else:
-        return False
+        return False  # the rollout cuts it off, at least for a while
 
-    if remaining.expires_at != guest.expires_at:  # it is earlier, and nobody may be there to notice it pass
+    # A changed expiry counts too: it may cut the login off later, when nobody is there to notice.
+    if during_change.expires_at != guest.expires_at:
         return False
-    if path.needs_dns and guest.has_names and not remaining.has_names:
-        return False
+    if path.needs_dns and guest.has_names and not during_change.has_names:
+        return False  # the guest loses the hub's DNS server, which ssh needs to find the target
     if covers(guest.reach, path.target):
-        return covers(remaining.reach, path.target)
-    return remaining.has_exit
+        return covers(during_change.reach, path.target)
+    return during_change.has_exit  # the target is outside the guest's reach, so the login goes through the exit
 
 
 def _find_by_key(guests: Iterable[Guest], public_key: bytes | None) -> Guest | None:

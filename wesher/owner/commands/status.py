@@ -15,7 +15,8 @@ from wesher.owner.views.guests import list_guest_reports, list_missing_copies
 def show_status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
     """Show the state of the nodes that the `words` select. `waived` are the values of --allow-drift.
 
-    Raises ProblemFound if one is unhealthy or differs from the file.
+    Raises ProblemFound if a node or a hub's endpoint is unhealthy, if a node differs from the file, or if a guest is
+    listed as revoked.
     """
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)

@@ -56,7 +56,10 @@ def locate(node: NodeState, policy: Policy) -> Network | None:
 
 
 class Access:
-    """Answers for one fleet. Most nodes share their policy with many others, so the answers are kept by policy."""
+    """Says which nodes and guests each node of one fleet admits. A *grant* is a rule that opens ports to some names.
+
+    Most nodes share their policy with many others, so the answers are cached by policy.
+    """
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
@@ -65,8 +68,11 @@ class Access:
 
     @cached_property
     def everyone(self) -> Mapping[str, Member]:
-        """All members of the mesh, by name. A node's member list lacks the node itself, so each running one gets an
-        entry here first, which another node's view of it then replaces."""
+        """All members of the mesh, by name, as the other nodes see them.
+
+        A node's member list lacks the node itself. So a running node that no other lists gets a stand-in entry, which
+        counts as approved by the node's first owner, if it has one.
+        """
         members = {}
         for name, node in self._fleet.running.items():
             signer = node.owners[0] if node.owners else None
@@ -83,19 +89,25 @@ class Access:
         return NameIndex(sorted(names))
 
     def list_admissions(self, node: str, policy: Policy) -> Sequence[Admission]:
-        """Return whom each grant of a node with this `policy` admits. The nodes may include that node itself."""
-        key = (policy, node if node in self._hubs else "")  # a hub knows its own guests by other means
+        """Return the nodes and guests that each grant admits, on a `node` with this `policy`.
+
+        The admitted nodes may include `node` itself, because all nodes with the same policy share one answer.
+        """
+        # A hub needs an answer of its own: it recognizes the guests that it serves, whatever its policy says of them.
+        key = (policy, node if node in self._hubs else "")
         if key not in self._admissions:
             self._admissions[key] = self._find_admissions(node, policy)
         return self._admissions[key]
 
     def _find_admissions(self, node: str, policy: Policy) -> list[Admission]:
-        """Work out the answer of `list_admissions`, which caches it."""
+        """Return the nodes and guests that each grant admits, on a `node` with this `policy`, without any caching."""
+        # Group the guests by whom the node's rules take them for. All that a hub masquerades count as that hub.
         guests_by_source: dict[Source, list[ServedGuest]] = {}
         for served in self._list_candidates(node, policy):
             if source := identify_guest(served, node, policy):
                 guests_by_source.setdefault(source, []).append(served)
 
+        # Both of the policy's lists have one item for each grant, in the same order.
         admissions = []
         admitted_nodes = policy.list_admitted_nodes(self._node_names)
         for nodes, (grant, sources) in zip(admitted_nodes, policy.group_by_grant(guests_by_source), strict=True):
@@ -106,7 +118,8 @@ class Access:
     def _list_candidates(self, node: str, policy: Policy) -> Sequence[ServedGuest]:
         """Return the guests that the node might admit, so that a large mesh needn't test every guest on every node.
 
-        A node that has rules and is no hub only admits a guest whose address it knows, or one that poses as its hub.
+        A hub, or a node without rules, might admit any guest. Every other node only admits the guests whose addresses
+        are in its policy, and the masqueraded ones, whose packets come from their hub's address.
         """
         if not policy.is_filtering or node in self._hubs:
             return self._fleet.guests

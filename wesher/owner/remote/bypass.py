@@ -29,10 +29,10 @@ def suggest_login_through_mesh(name: str, address: Address) -> str:
     On a computer that is a node, the hosts file leads `NAME` to the overlay `address`. But ssh never looks that name up
     if its configuration has a HostName or a proxy for it.
     """
-    connection = Connection(Target(name), "", {})
+    connection = Connection(Target(name), "", {})  # only to read ssh's configuration; it never logs in
     try:
         hostname = connection.configuration.get("hostname", name)
-    except Unresponsive:
+    except Unresponsive:  # without the configuration, we have nothing better to suggest
         return ""
     if not connection.proxy and (hostname.lower() == name.lower() or str(address) in paths.look_up(hostname)):
         return ""

@@ -5,7 +5,11 @@ It also wouldn't pass our options on, so the jump host could fake a prompt. We t
 Any other ProxyCommand is opaque: it runs as it is, and only gets the terminal if the user allows that.
 
 No connection goes to or through a host that the command is locking out, unless the user has agreed. Even then,
-that host gets nothing but a login with a key, and since it could pose as any host behind it, those must be known.
+that host gets nothing but a login with a key, and since it could pose as any host behind it, their host keys must
+be known already. We call such a host *suspect*.
+
+There are two kinds of question. With `may_ask`, ssh itself may use the terminal, as for a passphrase or a new host key.
+A *prompt* is text that the server chooses, as for a second factor, and needs the user's permission (`allows_prompts`).
 """
 
 from __future__ import annotations
@@ -102,12 +106,13 @@ def _parse_proxy_jump(proxy_jump: str) -> Target | None:
 
 def _parse_proxy_command(proxy_command: str) -> Target | None:
     """Return the jump host of a command such as `ssh -W %h:%p HOST`, or None if it does anything else."""
+    # Take out `-W %h:%p`, which must be there. What remains must be ssh with one host, and only options that we know.
     command, forwarding_count = _FORWARDING.subn("", proxy_command)
     hop = _HOP_COMMAND.fullmatch(command)
     if hop is None or forwarding_count == 0:
         return None
     leading_options, destination, trailing_options = hop.groups()
-    options = _IGNORED_FLAGS.sub("", leading_options + trailing_options)
+    options = _IGNORED_FLAGS.sub("", leading_options + trailing_options)  # drop -q and the like
     return Target(destination, tuple(options.split()))
 
 
@@ -119,8 +124,11 @@ class _Failure(NamedTuple):
     until: float
     was_asking_allowed: bool
 
-    def is_repeated(self, *, may_ask: bool) -> bool:
-        """Return whether to repeat this failure instead of trying a new login, in which ssh `may_ask` the user."""
+    def blocks_login(self, *, may_ask: bool) -> bool:
+        """Return whether it is too soon for a new login, so that the caller should return this `outcome` again.
+
+        It is never too soon if ssh `may_ask` the user in the new login, and couldn't in the one that failed.
+        """
         if time.monotonic() >= self.until:
             return False
         is_asking_newly_allowed = may_ask and not self.was_asking_allowed  # the user's answer might help
@@ -135,7 +143,8 @@ def _suspect_nobody(_hop: Connection) -> bool:
 class Connection:
     """The master connection to one `target`, which all commands there share. The methods raise Unresponsive.
 
-    The connections of a session share their `directory`, `jump_hosts` and `is_suspect`.
+    The connections of a session share the `directory` for their sockets and logs, the table of connections to
+    `jump_hosts`, and the test `is_suspect`. A *hop* is any connection on the `route`: this one, or a jump host's.
     """
 
     target: Target
@@ -145,7 +154,7 @@ class Connection:
     is_suspect: Callable[[Connection], bool] = _suspect_nobody  # whether a hop may be a host that is being locked out
     has_consent: bool = False  # the user has agreed to use it despite that
     has_asked: bool = False  # ssh needs the terminal to log in
-    overrides: Sequence[str] = ()  # options for ssh
+    overrides: Sequence[str] = ()  # options for ssh that send it to another address, and take precedence
     connect_timeout_s: int = 15  # unless the user's configuration has its own
     is_shared_with_user: bool = False  # the master is at the user's own ControlPath, and stays open
     failure: _Failure | None = None  # repeated for a while, instead of trying again
@@ -170,15 +179,19 @@ class Connection:
 
     @cached_property
     def route(self) -> Sequence[Connection]:
-        """This connection, followed by those that it runs through. Raises Unresponsive if they form a loop."""
+        """This connection, followed by those to its jump hosts, from the one next to the target back to the first.
+
+        A jump host that the session doesn't know yet is added to `jump_hosts`, so that all hosts behind it share one
+        connection. Raises Unresponsive if the jump hosts form a loop.
+        """
         route = [self]
         while target := find_jump_host(route[-1].configuration):
             new_hop = Connection(target, self.directory, self.jump_hosts, is_suspect=self.is_suspect)
             hop = self.jump_hosts.setdefault(target, new_hop)
-            hop.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
+            hop.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S  # many nodes may depend on it
             if hop in route:
                 raise Unresponsive(f"in your ssh configuration, {target.destination} is its own jump host")
-            if self.allows_prompts:
+            if self.allows_prompts:  # the user's permission for a host also covers its jump hosts
                 hop.allows_prompts = True
             route.append(hop)
         return route
@@ -198,7 +211,7 @@ class Connection:
     @property
     def may_have_terminal(self) -> bool:
         """Whether ssh may ask the user something. An opaque proxy could fake a prompt, unless the user trusts it."""
-        return self._may_prompt or not self.is_opaque
+        return self._server_may_prompt or not self.is_opaque
 
     @property
     def has_suspect_hop(self) -> bool:
@@ -250,12 +263,13 @@ class Connection:
         """Log in by starting a new master connection. Return None on success, or else the failed login's outcome."""
         # If the user's own ssh would leave this jump host open, along with every hop before it, we do the same, and put
         # the master at their ControlPath instead of a private one.
-        is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
-        self.is_shared_with_user = is_kept and not self.has_suspect_hop
+        user_keeps_route_open = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
+        self.is_shared_with_user = user_keeps_route_open and not self.has_suspect_hop
 
+        # An opaque proxy could fake a prompt, so a login through one only gets the terminal if the user allows that.
         has_terminal = may_ask and self.may_have_terminal
         if has_terminal:
-            self.has_asked = True  # remember that this login takes the terminal
+            self.has_asked = True  # tells later steps that logging in again may need the terminal too
 
         try:
             # This ssh logs in, and then stays in the background. It writes its errors to the log.
@@ -266,7 +280,8 @@ class Connection:
                 _PROMPT_TIMEOUT_S if has_terminal else LOGIN_TIMEOUT_S,
                 variables={} if has_terminal else _NO_QUESTIONS,
                 may_ask=has_terminal,
-                shows_errors=has_terminal and self._may_prompt,  # a banner may have an address to visit
+                # The server's banner goes to stderr, and may have a URL that the user must visit to log in.
+                shows_errors=has_terminal and self._server_may_prompt,
             )
         except Unresponsive as error:
             return self._record_failure(str(error), was_asking_allowed=may_ask)
@@ -308,7 +323,7 @@ class Connection:
         Otherwise return the outcome of the failed login that prevents it: our own recent one, or the jump host's.
         """
         last_failure = self.failure
-        if last_failure is not None and last_failure.is_repeated(may_ask=may_ask):
+        if last_failure is not None and last_failure.blocks_login(may_ask=may_ask):
             return last_failure.outcome
 
         with suppress(FileNotFoundError):
@@ -329,7 +344,7 @@ class Connection:
                 errors = f"its jump host {self._jump_host.target.destination} says: {reasons[-1]}"
         outcome = Outcome(SSH_FAILED, b"", errors)
 
-        if REFUSED.search(errors):
+        if REFUSED.search(errors):  # this is how a firewall's rate limit looks, and trying again would prolong it
             retry_after_s = RATE_LIMIT_S
         elif self._is_jump_host:  # without a pause, each node behind it would try again at once
             retry_after_s = _JUMP_HOST_PAUSE_S
@@ -368,7 +383,7 @@ class Connection:
             options += _KNOWN_HOSTS_ONLY
 
         # Set both options, because before OpenSSH 8.7, either one enables keyboard-interactive logins.
-        prompts = "yes" if self._may_prompt else "no"
+        prompts = "yes" if self._server_may_prompt else "no"
         options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
 
         # A jump host's master that the user's own ssh shares must keep their settings for forwarding and
@@ -386,19 +401,24 @@ class Connection:
         return options + self._list_proxy_options(may_ask=may_ask)
 
     def _list_proxy_options(self, *, may_ask: bool) -> list[str]:
-        """Return the options that send ssh through our master on the jump host, or through the user's own proxy."""
-        if self._jump_host:  # if its connection is gone, `false` keeps this ssh from logging in by itself
+        """Return the options that send ssh through our master on the jump host, or else through the user's own
+        ProxyCommand. With neither, ssh connects directly."""
+        if self._jump_host:
+            # This inner ssh forwards through the master's socket, so the name `jump-host` is only a placeholder. If the
+            # master is gone, the ProxyCommand `false` keeps it from logging in by itself.
             forward = f"ssh -F /dev/null -S {self._jump_host._socket} -oProxyCommand=false -W '[%h]:%p' jump-host"
             return ["-oProxyUseFdpass=no", _make_proxy_option(forward, self._log)]
         if command := self.configuration.get("proxycommand"):
             errors_file = "/dev/tty" if may_ask else self._log
             return [_make_proxy_option(command, errors_file)]
-        if may_ask and not self._may_prompt:  # the overrides may select a jump host, which could fake a prompt
+        if may_ask and not self._server_may_prompt:
+            # With our `overrides`, the user's configuration may select a jump host that `configuration` doesn't show.
+            # That host could fake a prompt, so insist on a direct connection.
             return ["-oProxyCommand=none"]
         return []
 
     @property
-    def _may_prompt(self) -> bool:
+    def _server_may_prompt(self) -> bool:
         """Whether the server may show prompts of its own, as for a second factor."""
         return self.allows_prompts and not self.is_suspect(self)
 

@@ -52,14 +52,14 @@ class _Endpoint(NamedTuple):
     proxy: str
     addresses: frozenset[Address]
     names: frozenset[str]  # the host name, the alias that leads to it, and that of its host key
-    shortcuts: frozenset[str]  # see `_list_shortcuts`
+    fixed_channels: frozenset[str]  # see `_list_fixed_channels`
 
     def may_be(self, other: _Endpoint) -> bool:
-        """Return whether the two may be the same machine, because they share an address, a name, or a fixed way to
-        connect (`shortcuts`)."""
+        """Return whether the two may be the same machine, because they share an address, a name, or a ControlPath or
+        ProxyCommand that leads to the same place for every host (`fixed_channels`)."""
         if self.addresses & other.addresses:
             return True
-        if self.shortcuts & other.shortcuts:
+        if self.fixed_channels & other.fixed_channels:
             return True
         for name in self.names:
             for other_name in other.names:
@@ -151,6 +151,7 @@ class Watchlist:
         for suspect in self.suspects:
             if any(endpoint.may_be(self._locate(known)) for known in _list_targets(suspect)):
                 return suspect
+            # A suspect may also be a token. Its name is then a pattern, and its nodes' addresses are in its `ranges`.
             if any(matches([suspect.name], name) for name in endpoint.names):
                 return suspect
             if any(endpoint.is_in(net) for net in suspect.ranges):
@@ -221,7 +222,7 @@ class Watchlist:
             proxy=_get_proxy(configuration),
             addresses=self._resolve(hostname),
             names=frozenset((alias, hostname, key_alias)),
-            shortcuts=frozenset(_list_shortcuts(configuration)),
+            fixed_channels=frozenset(_list_fixed_channels(configuration)),
         )
 
     def _read_configuration(self, target: Target) -> Mapping[str, str]:
@@ -264,7 +265,7 @@ def _list_proxy_targets(target: Target, configuration: Mapping[str, str]) -> Ite
     hostname = configuration.get("hostname", alias)
     proxy = _get_proxy(configuration).replace("%h", hostname).replace("%n", alias)
     for host in _list_possible_hosts(proxy):
-        if host not in (alias, hostname):
+        if host not in (alias, hostname):  # the target itself is not on the way
             yield Target(host)
 
 
@@ -280,7 +281,7 @@ def _list_possible_hosts(command: str) -> Iterator[str]:
                 yield part
 
 
-def _list_shortcuts(configuration: Mapping[str, str]) -> Iterator[str]:
+def _list_fixed_channels(configuration: Mapping[str, str]) -> Iterator[str]:
     """Yield the ssh settings that decide where a connection ends, whatever its host name is.
 
     Those are a ControlPath and a ProxyCommand without a token for the host, such as %h. Two logins that share one may

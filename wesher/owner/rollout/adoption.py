@@ -1,4 +1,8 @@
-"""Become the owner of a mesh that is running, without interrupting its tunnels."""
+"""Become the owner of a mesh that is running, without interrupting its tunnels.
+
+A *Go node* runs the older wesher that was written in Go. It can't be approved, so the others only admit it if their
+setting `unsigned` has its name. With `unsigned=all`, a node admits anyone who has the cluster key.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +29,17 @@ _PLAIN_HOST_NAME_REGEX: Final = "[A-Za-z0-9._-]{1,64}"
 def check_adoptable(session: Session, nodes: Mapping[str, Running], hosts: Collection[str]) -> list[str]:
     """Check that the `nodes` are one whole mesh, all of whose members are among the `hosts`, or raise CommandError.
 
-    Go nodes can't be approved, so the user is asked about those instead. Return their names.
+    `hosts` are the names that the user has listed, and `nodes` those of them that run in a mesh. Go nodes needn't be
+    listed, but the user is asked whether to keep them. Return their names, or none if the mesh is adopted already.
     """
     _check_nobody_is_left_out(nodes, hosts)
     is_adopted = all(node.owners and node.unsigned != "all" for node in nodes.values())
     if is_adopted:
         return []
 
-    if census.find_gap(nodes):  # a node may just be restarting
-        gap = stepwise.await_contact(session, nodes, None, START_TIMEOUT_S)
+    # If one node doesn't see another alive, they may be in different meshes. But it may just be restarting, so wait.
+    if census.find_gap(nodes):
+        gap = stepwise.await_contact(session, nodes, signers=None, timeout_s=START_TIMEOUT_S)
         if gap:
             raise CommandError(f"{gap}; list only nodes of one mesh, and hosts that are in none")
     return _confirm_go_nodes(nodes, hosts)
@@ -63,14 +69,17 @@ def _confirm_go_nodes(nodes: Mapping[str, Running], hosts: Collection[str]) -> l
         "Keep them in the mesh?",
         f"These nodes run the Go wesher and cannot be approved: {', '.join(map(str, names))}",
         "As long as they remain, anyone with the cluster key can impersonate them, and read and disrupt gossip.",
-        option="",
+        option="",  # no option such as --yes can answer this in advance
         no="nothing was changed; replace the Go nodes",
     )
     return [name.raw for name in names]
 
 
 def _check_nobody_is_left_out(nodes: Mapping[str, Running], hosts: Collection[str]) -> None:
-    """Check that each member that needs an approval is among the `hosts`. Raises CommandError for any other."""
+    """Check that each member that needs an approval is among the `hosts`. Raises CommandError for any other.
+
+    A member needs one if it is in the mesh or may come back by itself (`is_expected`), has none yet, and is no Go node.
+    """
     left_out = set()
     for node in nodes.values():
         for member in census.list_members(node):
@@ -104,6 +113,7 @@ def adopt(
     ownerless = [name for name, node in nodes.items() if not node.owners]
     stepwise.change_each(session, "setting the owner", dict.fromkeys(ownerless, arguments))
 
+    # Approve each node at the address that it has, and wait until all see each other approved.
     nodes = stepwise.survey_all(session, nodes)
     signing = Signing.open(key, inventory, nodes)
     for name, node in nodes.items():
@@ -111,6 +121,7 @@ def adopt(
     signing.deliver(session, signing.sign(yes=yes))
     stepwise.require_contact(session, nodes, inventory.owner_keys)
 
+    # Replace `unsigned=all` with the names of the Go nodes, which shuts out every other unapproved node.
     nodes = stepwise.survey_all(session, nodes)
     _check_nobody_is_left_out(nodes, session.hosts)  # one may have joined meanwhile
     still_open = {name: [f"unsigned={','.join(go_names)}"] for name, node in nodes.items() if node.unsigned == "all"}
@@ -118,5 +129,5 @@ def adopt(
         stepwise.change_each(session, "blocking unapproved nodes", still_open)
         stepwise.require_contact(session, nodes, inventory.owner_keys)
         nodes = stepwise.survey_all(session, nodes)
-    stepwise.check_closed(nodes)
+    stepwise.check_closed(nodes)  # raises if any node still has `unsigned=all`
     return nodes

@@ -2,6 +2,8 @@
 
 The node only keeps the change if its tunnels work and we log in to confirm it. If our login runs through the mesh, the
 change breaks it, so we have to look for the node at both of its addresses.
+
+While the trial lasts, the node answers `GetIdentity` with `Trying`. Once it is over, the answer is an `Identity`.
 """
 
 from __future__ import annotations
@@ -47,18 +49,23 @@ def is_through_mesh(host: Host, identity: Identity) -> bool:
 
 
 def try_identity(session: Session, host: Host, before: Identity, request: ChangeIdentity) -> Identity:
-    """Start the change, and return the node's identity once it has kept or undone it. Raises CommandError if the node
-    stops answering."""
+    """Have the node try the new name or address in `request`, and confirm the change by logging in again.
+
+    Return the node's identity once it has kept the change, or has gone back to the one from `before`. Raises
+    CommandError if the node stops answering.
+    """
     session.disconnect(keep=host.route)  # the other connections may not outlast the change
     trial = session.one(
-        "starting the change", lambda host: host.ask(request, Trying, TEST_TIMEOUT_S), host.name, "stopped"
+        "starting the change", lambda host: host.ask(request, Trying, TEST_TIMEOUT_S), host.name, consequence="stopped"
     )
 
     confirm = partial(host.ask_for_any, GetIdentity(confirms=True), (Identity, Trying))
-    addresses = [request.address or trial.address or before.address, before.address]  # if it is kept, and if undone
+    address_if_kept = request.address or trial.address or before.address
+    addresses = [address_if_kept, before.address]
 
     def confirm_through_mesh() -> object:
-        """Log in at one of the two addresses, since the node's names come and go. The next call tries the other."""
+        """Log in at the first of the `addresses`, and confirm. If that one is unreachable, swap the two for the next
+        call. We use addresses because the node's name may not resolve during the change."""
         host.connection.overrides = (*redirect_to(addresses[0], host.configuration), *_IMPATIENT_SSH_OPTIONS)
         host.reconnect()
         try:

@@ -35,9 +35,9 @@ def show_findings(plan: Plan) -> None:
         elif finding.severity is Severity.WARNING:
             terminal.warn(finding.text)
 
-    for name in plan.requests:
+    for name in plan.requests:  # the nodes that the user has chosen
         hub = HubChange.of(plan.file, plan.fleet.facts[name], plan.fleet.now)
-        if hub.unlisted:
+        if hub.unlisted:  # guests that were added on the node by hand, and aren't in the file
             terminal.say(*describe_adoption(hub))
 
 
@@ -92,9 +92,12 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
             "run: wesher-owner revoke NAME"
         )
 
-    # The `recipients` are the hubs that are about to get their guest-key. If devices know that key already, and this
-    # hub serves none of them yet, it takes them over from another machine, which may have been broken into.
+    # `plan.waiting` are the hubs that need their guest-key, but can't get it now.
     yield from describe_waiting(plan.waiting)
+
+    # `plan.recipients` are the hubs that are about to get their guest-key. If devices know that key already, the hub
+    # takes them over from another machine, which may have been broken into. They don't know it if this command has just
+    # made it, or if the hub keeps guests of its own, whose key it replaces.
     for name in plan.recipients:
         hub = plan.hubs[name]
         is_new_key = hub.staying or hub.missing_key in plan.scope.new_keys
@@ -105,6 +108,7 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
                 f"new-key {name}"
             )
 
+    # Some changes need a new configuration on the device. One that names no guest affects all guests of its hub.
     # A guest that the command itself adds gets its first configuration, and so has none to edit.
     affected = {change.guest or change.node for change in plan.guest_changes if change.needs_new_config}
     outdated = [name for name, entry in inventory.guests.items() if name in affected or entry.via in affected]
@@ -128,7 +132,7 @@ def describe_withdrawal(plan: Plan) -> terminal.Table:
     for name, hub in plan.hubs.items():
         if leaving := list_leaving(hub, plan.spared[name]):
             rows.append((name, abbreviate_list([guest.name for guest in leaving], 20), "is cut off"))
-        if make_restriction(hub, plan.spared[name]):
+        if make_restriction(hub, plan.spared[name]):  # some guest stays, but with fewer rights
             rows.append((name, "", "loses the subnets, names, exits and time that the file takes away"))
     return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
 
@@ -140,7 +144,7 @@ def describe_closing_exits(exits: Mapping[str, ExitChange]) -> terminal.Table:
     """
     changes = []
     for change in exits.values():
-        if change.closing:
+        if change.closing:  # the present filter plus the new restrictions, or None if there are none
             changes += replace(change, wanted=change.closing).list_changes()
     return make_guest_table(changes)
 
@@ -148,7 +152,8 @@ def describe_closing_exits(exits: Mapping[str, ExitChange]) -> terminal.Table:
 def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collection[str]) -> list[str]:
     """Warn of each difference from the file that `apply` can't fix, and return the nodes that have any.
 
-    `facts` are those of the nodes to check. The `pending` ones have yet to get their new settings.
+    `facts` are those of the nodes to check. The `pending` nodes have yet to get their new settings, so their rules are
+    expected to differ. A node that isn't running gets a warning, but isn't returned.
     """
     deviating = []
     for name, node in facts.items():
@@ -159,7 +164,7 @@ def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collecti
         deviations = list(find_deviations(plan.file.inventory, name, node.running).values())
         if HubChange.of(plan.file, node, plan.fleet.now).unlisted:
             deviations.append(f"{name} has guests that are not in the file")
-        if node.guests_problem:
+        if node.guests_problem:  # the node's own words for why it can't report its guests
             terminal.quote(name, [node.guests_problem])
             deviations.append(f"the guests of {name} could not be checked")
 

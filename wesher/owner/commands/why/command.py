@@ -52,7 +52,8 @@ def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
 def _is_proven_open(question: Question, findings: Sequence[Finding]) -> bool:
     """Return whether the findings prove that the path is open, and don't merely lack a broken step.
 
-    A node must have made the connection. Nobody can do that for a guest, so every step up to the service must be good.
+    If the source is a node, the proof is that it has connected to the destination. We can't make a guest connect, so
+    for a guest, every step must be good, and the steps must have got as far as the last, which checks the service.
     """
     if question.guest is None:
         return is_connected(findings)

@@ -45,8 +45,8 @@ class Arguments(NamedTuple):
         Only nodes in the file are included, so a destination that was typed as an address is left out.
         """
         guest = inventory.guests.get(self.source)
-        entrance = guest.via if guest else self.source
-        nodes = [inventory.find_node(entrance), inventory.find_node(str(self.destination))]
+        first_node = guest.via if guest else self.source  # `via` is the guest's hub
+        nodes = [inventory.find_node(first_node), inventory.find_node(str(self.destination))]
         return [node for node in nodes if node]
 
 
@@ -121,7 +121,7 @@ def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Me
     """
     nodes = {}
     for name in (*inventory.nodes, *inventory.guest_nets):
-        nodes[name.lower()] = Member(name=Name(name), state="absent")
+        nodes[name.lower()] = Member(name=Name(name), state="absent")  # until a node says that it knows this one
 
     running = census.list_running(facts)
     for member in census.list_others(running.values(), known=()):
@@ -138,11 +138,12 @@ def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Me
 
 
 def resolve(arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Member]) -> Question:
-    """Look the arguments up among the file's guests and the `nodes`.
+    """Return the question that the arguments ask, with its ends looked up among the file's guests and the `nodes`.
 
     Raises CommandError if either end is unknown or outside the mesh, or if both are the same node.
     """
     guest = inventory.guests.get(arguments.source)
+    # The entrance is the first node on the path: a guest's hub, or else the source itself.
     entrance_name = guest.via.lower() if guest else arguments.source
     entrance = nodes.get(entrance_name)
     if entrance is None:
