@@ -237,3 +237,14 @@ def test_brief_answers_change_no_output(
 
     assert (brief.status, brief.out) == (in_full.status, in_full.out)
     assert count_full_answers(crowd) == (len(crowd) if has_stray_member else 2)
+
+
+@pytest.mark.parametrize(("known", "is_doubted"), [([], True), (["gw1"], False), (["gw*"], False)])
+def test_a_route_whose_gateways_are_gone_is_doubted(known: list[str], is_doubted: bool) -> None:
+    file = parse_mesh_file(b'[hub1]\nssh = "hub1"\naccept-routes = ["192.168.1.0/24=gw1+gw2"]\n')
+    assert ["delete it from accept-routes" in doubt for doubt in file.list_doubts(known)] == [True] * is_doubted
+
+
+def test_access_to_an_address_points_to_the_gateway(desk: Desk) -> None:
+    desk.own("hub1")
+    assert "name the subnet's gateway" in desk.run("access 192.168.1.10:445").screen

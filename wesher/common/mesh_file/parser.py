@@ -252,6 +252,7 @@ class MeshFile:
         knows."""
         node_names = [*self.inventory.nodes, *names]
         nodes = NameIndex(node_names)
+        tokens = PatternIndex([(names, True)])  # some of the names are tokens' patterns
         devices = NameIndex([*node_names, *self.inventory.guests])
         suggest_node = _make_suggester(node_names)
 
@@ -265,6 +266,13 @@ class MeshFile:
             for source in section.list_asserted_sources():
                 if not any(devices.select([source])):
                     yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest_node(source)}'
+
+            for route in Settings().with_values(section.values).accept_routes:
+                if route.gateways and not nodes.select(route.gateways) and not any(map(tokens.find, route.gateways)):
+                    yield (
+                        f'["{title}"] accepts {route.network} only from {"+".join(route.gateways)}, which matches no '
+                        "node; if the subnet has no gateway any more, delete it from accept-routes"
+                    )
 
             # A rule may well name a node that only a token will admit, so only other firewalls' habits are doubted.
             for source in section.list_admitted_sources():

@@ -220,7 +220,8 @@ class Fault(Enum):
         "{address} is not being forwarded because forwarding is disabled on its interface or on the tunnel interface",
         "find the interface with `grep . /proc/sys/net/ipv4/conf/*/forwarding` and set its value to 1")
     NETWORK_MISSING = ("{address}: no node advertises this subnet",
-        "on a node attached to it, [--routes NET], where NET is exactly this subnet")
+        "on a node attached to it, [--routes NET], where NET is exactly this subnet; if it is gone for good, remove it "
+        "from this node's accept-routes")
     NETWORK_GATEWAY_DOWN = ("{address}: its gateway {name} is down",
         "if {name} is not just restarting, start it, or advertise the subnet from another node")
     NETWORK_IS_LOCAL = (

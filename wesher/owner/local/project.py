@@ -320,6 +320,8 @@ class Selection:
                 continue
             if any(matches(patterns, name) for name in guests):
                 fix = f"; to see what a guest can reach, run: wesher-owner access --from {shlex.quote(word)}"
+            elif re.fullmatch(r"[0-9.]+", word):
+                fix = "; for a host in a subnet, name the subnet's gateway instead"
             else:
                 fix = suggest(word, (str(Name(name)) for name in known))
             raise CommandError(f"no node matches {word}{fix}")
