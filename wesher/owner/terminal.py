@@ -3,8 +3,9 @@
 A node's text may have escape sequences, so all text is cleaned here, and rich's [markup] is off. Any command in the
 text also gets the user's --file and --key here (invocation.py).
 
-What a node has said is held back until `show_remarks`, which a command that signs only reaches after its last question.
-Otherwise a node could pose a harmless question of its own, and let the answer fall on the real one.
+A *remark* is a line of text from a node. Remarks are held back until `show_remarks`, and a command that signs doesn't
+call that before its last question. Otherwise a node could print a harmless question of its own, and the user's answer
+to it would be taken for the answer to ours.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ def show_remarks() -> None:
     remarks = []
     for text, speakers in _remarks.items():
         label = f"{abbreviate_list(list(speakers), 3)}:"
-        remarks.append((label, _prepare(text, sys.stderr)))
+        remarks.append((label, _make_printable(text, sys.stderr)))
     _remarks.clear()
 
     indent = 2 + max((len(label) for label, _ in remarks), default=0)
@@ -155,6 +156,7 @@ def _fold_remark(label: str, text: str, max_width: int | None) -> Iterator[str]:
         pieces = [line]
         if max_width is not None and len(line) > max_width:  # `wrap` never breaks a command
             pieces = _fold_command(line, max_width)
+        # A piece can still be too wide if it has a single long word, so break it by force.
         for piece in pieces:
             yield from textwrap.wrap(
                 piece, max_width or _LOG_WIDTH_CHARS, subsequent_indent="    ", break_on_hyphens=False
@@ -178,18 +180,19 @@ def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
     """Print the parts to `stream`, each in its own format."""
     for part in parts:
         if isinstance(part, str):
-            print(format_prose(_prepare(part, stream).rstrip(), stream), file=stream)
+            print(format_prose(_make_printable(part, stream).rstrip(), stream), file=stream)
         elif isinstance(part, Verbatim):
-            stream.writelines(f"{_prepare(line, stream).rstrip()}\n" for line in part.lines)
+            stream.writelines(f"{_make_printable(line, stream).rstrip()}\n" for line in part.lines)
         elif part.rows:
-            rows = [[_prepare_cell(cell, stream) for cell in row] for row in part.rows]
+            rows = [[_make_cell_printable(cell, stream) for cell in row] for row in part.rows]
             if part.headings:
-                rows.insert(0, [_prepare_cell(Span(heading, Colour.HEADING), stream) for heading in part.headings])
+                headings = [_make_cell_printable(Span(heading, Colour.HEADING), stream) for heading in part.headings]
+                rows.insert(0, headings)
             stream.writelines(f"{line}\n" for line in format_table(rows, measure_width(stream)))
     stream.flush()
 
 
-def _prepare(text: str, stream: TextIO) -> str:
+def _make_printable(text: str, stream: TextIO) -> str:
     """Return `text` with the user's options in its commands, and with `?` for each character that could harm a terminal
     or that the stream's encoding lacks."""
     text = replace_unprintable(adapt_commands(text))
@@ -197,19 +200,19 @@ def _prepare(text: str, stream: TextIO) -> str:
     return text.encode(encoding, "replace").decode(encoding)
 
 
-def _prepare_cell(cell: object, stream: TextIO) -> Span:
-    """Return a table's cell with its text prepared, and with its colour only if the stream shows colours."""
+def _make_cell_printable(cell: object, stream: TextIO) -> Span:
+    """Return a table's cell with its text safe to print, and with its colour only if the stream shows colours."""
     if not isinstance(cell, Span):
         cell = Span(str(cell))
-    return Span(_prepare(cell.text, stream), cell.colour if has_colours(stream) else None)
+    return Span(_make_printable(cell.text, stream), cell.colour if has_colours(stream) else None)
 
 
 # --- Progress
 
 
 class _Steps:
-    """The lines with each host's step and elapsed time. They only exist while there are any, so that nothing else has
-    to share the screen with them."""
+    """The animated lines that show each host's step and elapsed time. The display only runs while it has a line, so
+    that nothing else has to share the screen with it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -223,7 +226,7 @@ class _Steps:
                 self._progress = _make_progress()
                 self._progress.start()
             progress = self._progress
-            task = progress.add_task(_prepare(text, sys.stderr))
+            task = progress.add_task(_make_printable(text, sys.stderr))
 
         try:
             yield
@@ -314,7 +317,7 @@ def ask(question: str, *parts: Shown) -> bool:
         _write(screen, parts)
         # What has been typed so far may be the answer to a question that a server has faked.
         termios.tcflush(keyboard, termios.TCIFLUSH)
-        prompt = format_prose(f"{_prepare(question, screen)} [y/N]", screen)
+        prompt = format_prose(f"{_make_printable(question, screen)} [y/N]", screen)
         print(prompt + " ", end="", file=screen, flush=True)
         return keyboard.readline().strip().lower() in ("y", "yes")
 
@@ -329,9 +332,10 @@ def confirm(
 ) -> None:
     """Show `parts`, and have the user agree to `question`.
 
-    If consent `is_given` already, by passing `option`, the user isn't asked. They are always asked if there are
-    `warnings`, which nobody can have agreed to in advance. Raises CommandError with the text `no` if they refuse, and
-    with a fix if there is no terminal to ask on.
+    `option` is the command-line option that agrees in advance, and `is_given` says whether the user has passed it. They
+    are then only asked if there are `warnings`, which they can't have known of.
+
+    Raises CommandError with the message `no` if the user declines, or with a fix if there is no terminal to ask on.
     """
     parts += tuple(f"WARNING: {text}" for text in warnings)
 

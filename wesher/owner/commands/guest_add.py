@@ -1,7 +1,10 @@
 """`guest add`: put a device into the mesh file, apply that edit, and hand out the device's configuration.
 
 The private key only exists in this process, so the mesh file gets the new section last, together with the output.
-An interrupted run leaves at most a public key that nobody can use, and the next one cuts that off.
+An interrupted run leaves at most a public key that nobody can use, and the next run cuts that off.
+
+The hub's key is its guest-key, by which the devices know it. A hub's `GuestNet` is what the file says about all its
+guests: their network, the endpoint that they connect to, and possibly the public half of that key.
 """
 
 from __future__ import annotations
@@ -110,10 +113,10 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         if any(name.lower() == new.name for name in fleet.seen):
             raise CommandError(f"the mesh has a node called {new.name}; choose another name")
 
-        after = _add_section(project, fleet, new, public_key, session.hosts[hub])
+        after = _draft_file_with_guest(project, fleet, new, public_key, session.hosts[hub])
         # Format a trial configuration and discard it, so that we fail now if the terminal is too narrow for the QR
         # code. The guest's public key stands in for the hub's, which may not exist yet.
-        _format(new, make_app_settings(after, new.name, private_key, hub_key=public_key))
+        _format_configuration(new, make_app_settings(after, new.name, private_key, hub_key=public_key))
 
         # Point out what the user may regret later, while there is still time to decline.
         if not any(new.name in after.select_policy(node).guest_names for node in fleet.names):
@@ -132,30 +135,32 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
             addition.apply(before, yes=yes)
 
 
-def _add_section(project: Project, fleet: Fleet, new: NewGuest, public_key: bytes, hub: Host) -> MeshFile:
+def _draft_file_with_guest(project: Project, fleet: Fleet, new: NewGuest, public_key: bytes, hub: Host) -> MeshFile:
     """Return the fleet's file with the guest in it, without writing that to disk.
 
-    This chooses the guest's address and, for the hub's first guest, its guest-net and endpoint. Both are random, so
-    that two colleagues rarely choose the same. Raises CommandError if none is left.
+    This chooses the guest's address and, for the hub's first guest, its guest-net and endpoint. The address and the
+    guest-net are random, so that two colleagues rarely choose the same. Raises CommandError if no address or guest-net
+    is free, or if the endpoint is unknown or lies inside the mesh.
     """
     inventory = fleet.inventory
-    served = inventory.guest_nets.get(hub.name)
-    if served is None:
+    guest_net = inventory.guest_nets.get(hub.name)
+    if guest_net is None:
         free_nets = [new.net] if new.net else list_free_nets(fleet.file, hub.name, fleet.facts)
         if not free_nets:
             raise CommandError("the mesh uses all the usual ranges; pass an unused one to --net")
-        record = project.key.read_record(require_net(inventory))
-        served = GuestNet(secrets.choice(free_nets), new.endpoint or find_endpoint(hub, fleet.facts[hub.name], record))
-    if is_inside_mesh(served.endpoint, inventory):
+        record = project.key.read_record(require_net(inventory))  # it may have the hub's address from an earlier --at
+        endpoint = new.endpoint or find_endpoint(hub, fleet.facts[hub.name], record)
+        guest_net = GuestNet(secrets.choice(free_nets), endpoint)
+    if is_inside_mesh(guest_net.endpoint, inventory):
         raise CommandError(
-            f"the endpoint {served.endpoint} is inside the mesh, where no device reaches it; use the public address or "
-            f"name of {hub.name}"
+            f"the endpoint {guest_net.endpoint} is inside the mesh, where no device reaches it; use the public "
+            f"address or name of {hub.name}"
         )
 
-    free_addresses = list_free_addresses(served.net, inventory, fleet.facts)
+    free_addresses = list_free_addresses(guest_net.net, inventory, fleet.facts)
     if not free_addresses:
         raise CommandError(
-            f"every address in {served.net} has been used; widen the guest-net in the file, and apply that"
+            f"every address in {guest_net.net} has been used; widen the guest-net in the file, and apply that"
         )
     entry = GuestEntry(
         via=hub.name,
@@ -165,12 +170,17 @@ def _add_section(project: Project, fleet: Fleet, new: NewGuest, public_key: byte
         has_exit=new.has_exit,
         expires_at=new.expires_at,
     )
-    return project.read_trusted(partial(Editor.add_guest, name=new.name, entry=entry, served=served))
+    # Read the file again, with the edit made in memory only.
+    return project.read_trusted(partial(Editor.add_guest, name=new.name, entry=entry, served=guest_net))
 
 
 @dataclass(frozen=True, slots=True)
 class _Addition:
-    """A guest that is in the `file`, but not yet on disk. `private_key` is "" if the device has its own."""
+    """Adds the `new` guest, either to the nodes and the mesh file (`apply`), or to the mesh file alone (`write`).
+
+    `file` is the mesh file with the guest in it, which isn't on disk yet. `private_key` is the key that we have
+    generated for the guest, or "" if the device has its own.
+    """
 
     project: Project
     session: Session
@@ -184,7 +194,7 @@ class _Addition:
         return self.file.inventory.guests[self.new.name]
 
     @property
-    def _served(self) -> GuestNet:
+    def _guest_net(self) -> GuestNet:
         return self.file.inventory.guest_nets[self.hub]
 
     def apply(self, before: MeshFile, *, yes: bool) -> None:
@@ -198,10 +208,11 @@ class _Addition:
             rollout.carry_out(opened_nodes)
             self.session.require([self.hub], "stopped")
         terminal.show_remarks()
-        rollout.show_members(on_stderr=True)
+        rollout.show_members(on_stderr=True)  # standard output is for the configuration
 
         self._hand_out_configuration(rollout.keys, rollout.facts)
         with noting(_ADDED_ANYWAY.format(self.new.name)):
+            # A node that still differs from the file is an error, which takes precedence over a dead endpoint.
             is_reachable = verify_endpoints(self.session, self.file.inventory, [self.hub])
             rollout.require_match()
             if not is_reachable:
@@ -219,7 +230,7 @@ class _Addition:
 
         # The configuration includes the hub's key. It can't wait if the user has asked for it with --output, or if we
         # have generated the guest's private key, which is stored nowhere else.
-        is_hub_key_known = self._served.key is not None or interface is not None
+        is_hub_key_known = self._guest_net.key is not None or interface is not None
         if (new.output or self.private_key) and not is_hub_key_known:
             raise CommandError(
                 f"{self.hub} only gets its key with its first guest, so there is no configuration yet; add this one "
@@ -227,8 +238,10 @@ class _Addition:
             )
 
         # Refuse what `apply` would. If the hub merely lacks programs, there is still time to install them.
-        if witness := fleet.guest_history.find_witness(self._entry):
-            raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
+        if reporter := fleet.guest_history.find_witness(self._entry):
+            raise CommandError(
+                f"according to {reporter}, this key was revoked for good; have the device make a new one"
+            )
         key_conflict = next(list_key_conflicts(inventory, fleet.facts, fleet.guest_history), "")
         if error := key_conflict or find_expiry_problem(inventory, hub_facts):
             raise CommandError(error)
@@ -236,11 +249,13 @@ class _Addition:
 
         changes = describe_changes(compare_nodes(fleet.file, self.file), self.file, fleet.names)
         terminal.confirm(f"Add {new.name} to {self.project.path}?", *changes, is_given=yes, no="nothing was changed")
-        opened = []
+
+        # A node without access rules would open every port to its first guest, which takes a separate consent.
+        opened_nodes = []
         for name, node in fleet.facts.items():
             if NodeChange.between(node.saved_settings, predict_settings(self.file, node)).opens_to_guests:
-                opened.append(name)
-        confirm_opening_to_guests(opened, new.may_open, yes=yes)
+                opened_nodes.append(name)
+        confirm_opening_to_guests(opened_nodes, new.may_open, yes=yes)
 
         if not is_hub_key_known:
             self._save(hub_key=None, configuration="")
@@ -254,14 +269,16 @@ class _Addition:
                     raise ProblemFound
 
     def _hand_out_configuration(self, keys: GuestKeys, facts: Mapping[str, Facts]) -> None:
-        """Save the guest and its hub's key in the mesh file, hand out the configuration, and back up that key."""
-        hub_key = self._served.key or get_hub_key(facts[self.hub])
-        configuration = _format(self.new, make_app_settings(self.file, self.new.name, self.private_key, hub_key))
+        """Save the guest and its hub's public key in the mesh file, and hand out the device's configuration. Then, if
+        the user is an owner, keep a copy of the hub's private key on this computer."""
+        hub_key = self._guest_net.key or get_hub_key(facts[self.hub])
+        settings = make_app_settings(self.file, self.new.name, self.private_key, hub_key)
+        configuration = _format_configuration(self.new, settings)
 
-        # The file only gets a key that the hub can hand over. Otherwise the hub could name a key that it never had,
-        # and later be given our copy of that.
+        # Before its public key goes into the file, the hub must prove that it has the private key, by handing it over.
+        # A hostile hub could otherwise report another hub's public key, and later be sent our copy of the private one.
         key_for_file: bytes | None = hub_key
-        if self._served.key is None:
+        if self._guest_net.key is None:
             try:
                 keys.fetch_into_memory(hub_key, {self.hub: facts[self.hub]})
             except CommandError as error:
@@ -269,9 +286,10 @@ class _Addition:
                 key_for_file = None
         self._save(key_for_file, configuration)
 
-        # The copy comes last, so that the passphrase can't cost a device its configuration.
+        # The copy comes last, so that trouble with the owner's passphrase can't cost the device its configuration.
         keys.keep_copies(self.project.trust_file.read(), facts)
-        if keys.copies is None and key_for_file and keys.is_held(key_for_file):
+        is_owner = keys.copies is not None
+        if not is_owner and key_for_file and keys.is_held(key_for_file):
             terminal.warn(
                 f"only an owner can keep a copy of the guest-key of {self.hub}; have one run: wesher-owner apply"
             )
@@ -279,11 +297,11 @@ class _Addition:
     def _save(self, hub_key: bytes | None, configuration: str) -> None:
         """Write the file, hand out any `configuration`, and tell the user how to set up the device."""
         new = self.new
-        served = self._served._replace(key=hub_key)
+        guest_net = self._guest_net._replace(key=hub_key)
         with uninterrupted():  # Ctrl-C must not come between the file and the configuration
             if new.output:
                 write_file(os.path.abspath(new.output), configuration.encode(), overwrite=False)
-            self.project.edit(partial(Editor.add_guest, name=new.name, entry=self._entry, served=served))
+            self.project.edit(partial(Editor.add_guest, name=new.name, entry=self._entry, served=guest_net))
             if configuration and not new.output:
                 print(configuration, flush=True)
 
@@ -300,7 +318,9 @@ class _Addition:
             )
         else:
             setup = "Scan this with the WireGuard app. It is shown only once."
-        terminal.say(setup, f"The device connects to {served.endpoint}, so that UDP port must be open on {self.hub}.")
+        terminal.say(
+            setup, f"The device connects to {guest_net.endpoint}, so that UDP port must be open on {self.hub}."
+        )
         if new.has_names or new.has_exit:
             terminal.say(f"It knows each node as NAME.{DOMAIN}.")
 
@@ -318,9 +338,10 @@ class _Addition:
 
 
 def _choose_hub(inventory: Inventory, new: NewGuest) -> str:
-    """Return the node in --via, or else the only one that has a guest-net.
+    """Return the node that is to serve the guest: the one in --via, or else the only one that has a guest-net.
 
-    Raises CommandError if there is no such node, it can't serve guests, or it does so with another net or endpoint.
+    Raises CommandError if there is no such node, if it can't serve guests, or if it already has a guest-net or an
+    endpoint other than those in --net and --endpoint.
     """
     if new.via:
         word = new.via
@@ -329,19 +350,19 @@ def _choose_hub(inventory: Inventory, new: NewGuest) -> str:
     else:
         raise CommandError("choose a public node to serve the guest, and pass it to --via")
 
-    via, *further_matches = select_logins(inventory, [word])
-    if further_matches or inventory.logins[via].wrapper:
+    via, *further_matches = select_logins(inventory, [word])  # the word may be a pattern or a group
+    if further_matches or inventory.logins[via].wrapper:  # only a login into a container has a wrapper
         raise CommandError("--via must be a single node that does not run in containers")
 
-    served = inventory.guest_nets.get(via)
-    if served is None:
+    guest_net = inventory.guest_nets.get(via)
+    if guest_net is None:
         return via
-    has_other_net = new.net and new.net != served.net
-    has_other_endpoint = new.endpoint and new.endpoint != served.endpoint
+    has_other_net = new.net and new.net != guest_net.net
+    has_other_endpoint = new.endpoint and new.endpoint != guest_net.endpoint
     if has_other_net or has_other_endpoint:
         raise CommandError(
-            f"all guests of {via} have {served.net} at {served.endpoint}; leave out --net and --endpoint, or change "
-            "the file"
+            f"all guests of {via} have {guest_net.net} at {guest_net.endpoint}; leave out --net and --endpoint, or "
+            "change the file"
         )
     return via
 
@@ -370,7 +391,7 @@ def _check_output(project: Project, new: NewGuest) -> None:
         raise CommandError(f"{directory} is not a directory that you can write to; choose another --output")
 
 
-def _format(new: NewGuest, settings: AppSettings) -> str:
+def _format_configuration(new: NewGuest, settings: AppSettings) -> str:
     """Return the configuration as text, with a QR code if it has the private key and goes to the terminal."""
     text = settings.format()
     if new.output or new.public_key:

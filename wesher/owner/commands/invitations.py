@@ -47,7 +47,7 @@ def invite(project: Project, inviter: Inviter, name: str | None) -> None:
     with project.open_session() as session:
         facts = survey_mesh(session, inventory)
         nodes = census.list_running(facts)
-        excuse_future_nodes(session, nodes)
+        excuse_future_nodes(session, nodes)  # a failed login is no error if that machine has yet to join
         invitation = inviter.fetch(session, project.key, file, nodes)
 
     if not name:
@@ -90,10 +90,11 @@ def invite_machines(
         facts = survey_mesh(session, inventory)
         nodes = census.list_running(facts)
         signing = Signing.open(project.key, inventory, nodes)
-        excuse_future_nodes(session, nodes)
+        excuse_future_nodes(session, nodes)  # a failed login is no error if that machine has yet to join
         invitation = inviter.fetch(session, project.key, file, nodes)
 
         addresses = signing.ledger.choose_token_range(prefix, wanted, _list_used_networks(facts, inventory))
+        # The grant is the token's right to approve these names and addresses. The decision is our request to sign it.
         grant = Grant.make_unsigned(prefix, addresses, expires_at)
         key = encode_key(grant.public_key)
         until = f" until {format_date(expires_at)}" if expires_at else ""

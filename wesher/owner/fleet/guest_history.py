@@ -27,8 +27,10 @@ _MAX_ENTRIES: Final = 4 * MAX_GUESTS
 class GuestHistory:
     """The guests that are `known` to have been in the file, and the revocations.
 
-    `revoked_keys` and `revoked_addresses` say who knows of each revocation. `own_keys` are those of the guests that the
-    user's own record has as revoked.
+    `revoked_keys` and `revoked_addresses` map each revoked key or address to who reports it: a node, or the user's own
+    record. `own_keys` are the keys of the guests that the user has revoked from this computer.
+
+    The nodes' facts and requests say *retired* for revoked. A hub without a `guest_interface` is new or rebuilt.
     """
 
     known: Sequence[KnownGuest] = ()
@@ -40,7 +42,7 @@ class GuestHistory:
     def pool(cls, facts: Mapping[str, Facts], own_keys: Collection[bytes] = ()) -> GuestHistory:
         """Combine the records of all nodes with the keys of the guests that the user has revoked from this computer.
 
-        Each revocation is kept with the first that reports it, so that an error can name its source.
+        Each revocation is stored with the first source that reports it, so that an error can name that source.
         """
         known: dict[KnownGuest, None] = {}
         keys = dict.fromkeys(own_keys, "your own record")
@@ -52,8 +54,8 @@ class GuestHistory:
                 keys.setdefault(key, node)
             for address in report.retired.addresses:
                 addresses.setdefault(address, node)
-        valid = [guest for guest in known if GUEST_NAME.fullmatch(guest.name.raw)]
-        return cls(known=valid, revoked_keys=keys, revoked_addresses=addresses, own_keys=own_keys)
+        validly_named = [guest for guest in known if GUEST_NAME.fullmatch(guest.name.raw)]
+        return cls(known=validly_named, revoked_keys=keys, revoked_addresses=addresses, own_keys=own_keys)
 
     def find_witness(self, entry: GuestEntry) -> str:
         """Return who says that the guest's key or address is revoked, or "" if nobody does."""
@@ -94,12 +96,12 @@ class GuestHistory:
         """Return the request that tells a node of the guests' revocations that it has missed.
 
         Every node gets those that the user has made from this computer. A hub also gets those that other nodes report,
-        as far as `_select_reported` trusts them.
+        unless the key or address is still in the file.
         """
         keys = set(self.own_keys)
         addresses: set[Address] = set()
         if node.name.raw in inventory.guest_nets:
-            reported = self._select_reported(node, inventory)
+            reported = self._select_revocations_for_hub(node, inventory)
             keys.update(reported.keys)
             addresses.update(reported.addresses)
 
@@ -107,14 +109,16 @@ class GuestHistory:
         addresses.difference_update(node.retired.addresses)
         return RetireGuests(keys=tuple(keys), addresses=tuple(addresses))
 
-    def _select_reported(self, node: Facts, inventory: Inventory) -> RetireGuests:
-        """Return those of the revocations that other nodes report which may be passed on to the hub `node`.
+    def _select_revocations_for_hub(self, node: Facts, inventory: Inventory) -> RetireGuests:
+        """Return the revocations that the hub `node` should be sent, out of all that the nodes report.
 
-        A key or an address that is still in the file is left out, because a hostile node could otherwise have a present
-        guest revoked for good. An established hub only needs the keys of guests that it has known.
+        A key or an address that is still in the file is left out, because a hostile node could otherwise have a current
+        guest revoked for good. A new or rebuilt hub needs all the rest. Any other hub only needs the keys of the guests
+        that are in its own record.
         """
         entries = inventory.guests.values()
-        keys = self.revoked_keys.keys() - {entry.public_key for entry in entries} - inventory.serving_keys
+        keys_in_file = {entry.public_key for entry in entries} | inventory.serving_keys  # of guests and of hubs
+        keys = self.revoked_keys.keys() - keys_in_file
         addresses = self.revoked_addresses.keys() - {entry.address for entry in entries}
 
         if node.guest_interface is None:  # it is new or rebuilt, and needs them all

@@ -60,7 +60,10 @@ class Choices:
     yes: bool = False
 
     def read_release(self, project: Project, inventory: Inventory) -> Release | None:
-        """Return the release from --release, if any. Raises CommandError if --installer-from is not allowed."""
+        """Return the release from --release, or None without that option.
+
+        Raises CommandError if --installer-from is combined with --release, or with a publisher in the mesh file.
+        """
         if self.installer_from and (inventory.publisher or self.releases):
             reason = "the mesh file names a publisher" if inventory.publisher else "you have passed --release"
             raise CommandError(f"{reason}, so no node's copy is installed; leave out --installer-from")
@@ -93,6 +96,7 @@ class Enrolment:
 
     `hosts` maps each name to the host's facts, or to None if it lacks wesher. A host that is approved already only gets
     its login written to the file. Its settings are left to `apply`, which can try them out and undo them.
+    The others are the *new hosts*. If there is no mesh yet, the host named `founder` starts it.
     """
 
     project: Project
@@ -112,6 +116,7 @@ class Enrolment:
         session.log_in(list_logins(inventory))
         mesh_facts = session.survey([name for name in session.hosts if name not in self.hosts], with_statements=True)
         signing = Signing.open(self.project.key, inventory, census.list_running({**mesh_facts, **self.hosts}))
+        # A host that has a certificate for its present key is a node already, and so isn't new.
         for name, host_facts in self.hosts.items():
             if host_facts and host_facts.running and signing.find_certificate(name, host_facts.running.public_key):
                 mesh_facts[name] = host_facts
@@ -122,15 +127,16 @@ class Enrolment:
         if not self.founder:
             signing.check_is_obeyed(mesh_nodes.values())
 
-        # Set up the new hosts. The user sees what those will be able to reach once: when asked about their settings or,
-        # if they have none, when asked to sign.
+        # Set up the new hosts. The table of what they will be able to reach is shown only once: with the question about
+        # their settings or, if the file has no settings for them, with the question whether to sign.
         new_addresses = self._choose_addresses(signing, new_hosts)
         joining = Joining(self.file, new_addresses, self.choices.may_open, self.choices.inviter.at)
-        unshown_reach: Sequence[terminal.Shown] = ()
+        reach_to_show_at_signing: Sequence[terminal.Shown] = ()
         if new_hosts:
             reach = describe_reach(new_hosts, self.file, mesh_facts)
-            if not self._confirm_settings(new_hosts, signing.nodes, reach):
-                unshown_reach = reach
+            has_shown_reach = self._confirm_settings(new_hosts, signing.nodes, reach)
+            if not has_shown_reach:
+                reach_to_show_at_signing = reach
             self._confirm_missing_rules(new_hosts)
             self._install(mesh_nodes)
             self._confirm_lost_logins(mesh_facts, new_hosts)
@@ -140,9 +146,10 @@ class Enrolment:
         session.require(self.hosts, "nothing was signed")
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
 
+        # Approve the hosts, write their logins to the file, and wait until their tunnels work.
         signing.nodes = {**mesh_nodes, **census.list_running(facts)}
         addresses = self._approve(signing, new_addresses)
-        signed = signing.sign(reach=unshown_reach, yes=self.choices.yes)
+        signed = signing.sign(reach=reach_to_show_at_signing, yes=self.choices.yes)
         self.project.edit(write_logins({name: session.hosts[name].login for name in self.hosts}))
         signing.deliver(session, signed)
 
@@ -151,17 +158,24 @@ class Enrolment:
             self._report(facts[name], addresses[name])
         session.require(facts, "the approval is out, but the command has failed")
 
-        # The exit nodes enforce the new nodes' rules at their public addresses. The user has agreed to those rules.
+        # A guest could reach a new node's public address through an exit node, so the exit nodes must enforce the new
+        # node's rules too. The user has already agreed to those rules, and isn't asked again.
         if new_hosts and list_exit_nodes(self.file):
-            selection = select_affected(inventory, lambda _: False)
+            selection = select_affected(inventory, lambda _: False)  # no node's own settings are to change
             with terminal.noting("An exit may still let guests reach the new nodes' public addresses."):
                 rollout = Rollout.prepare(self.project, session, self.file, selection, Scope(new_nodes=new_hosts))
                 rollout.carry_out(rollout.confirm(may_open=(), yes=True))
-        if any(session.hosts[name].login.is_personal for name in new_hosts):
+
+        has_added_this_computer = any(session.hosts[name].login.is_personal for name in new_hosts)
+        if has_added_this_computer:
             self._explain_bypasses(addresses)
 
     def _choose_addresses(self, signing: Signing, new_hosts: Iterable[str]) -> dict[str, Address]:
-        """Return an overlay address for each new host. Raises CommandError if its name or its owners rule it out."""
+        """Return an overlay address for each new host.
+
+        Raises CommandError if a host's name can't be approved, or if the host already runs with owners and none of them
+        is in the file.
+        """
         owner_keys = self.file.inventory.owner_keys
         addresses: dict[str, Address] = {}
         for name in new_hosts:
@@ -227,7 +241,8 @@ class Enrolment:
         confirm_lost_logins(self.file, self.session.hosts, {**mesh_facts, **facts}, new_hosts)
 
     def _start_and_join(self, joining: Joining, new_hosts: Collection[str], nodes: Mapping[str, Running]) -> None:
-        """Start the mesh on the founder, if there is one, and have the other new hosts join it."""
+        """Start the mesh on the founder, if there is one, and have the other new hosts join with an invitation from the
+        founder or from one of the mesh's running `nodes`."""
         session = self.session
         inviter = self.choices.inviter
         if self.founder in new_hosts:
@@ -236,16 +251,18 @@ class Enrolment:
 
         joiners = [name for name in new_hosts if name != self.founder]
         if not joiners:
-            inviter.remember_address(self.project.key, nodes)  # `fetch` does that too
+            # Save the address in --at for later tokens. If there are joiners, `fetch` saves it.
+            inviter.remember_address(self.project.key, nodes)
             return
         invitation = inviter.fetch(session, self.project.key, self.file, nodes)
         session.each("joining", partial(joining.join, invitation=invitation), joiners)
         session.require(joiners, "nothing was signed")
 
     def _approve(self, signing: Signing, new_addresses: Mapping[str, Address]) -> dict[str, Address]:
-        """Add an approval for each host to the batch that is about to be signed, and return all the nodes' addresses.
+        """Queue an approval for each host in `signing`, and return the overlay address of every node by its name.
 
-        A host that is approved already keeps its address, unless that is approved for another node too.
+        A new host is approved at its address in `new_addresses`. A host that is approved already keeps its address,
+        unless another node has been approved at that address too, in which case the host gets a free one.
         """
         addresses = {name: node.address for name, node in signing.nodes.items()}
         for name in self.hosts:

@@ -1,7 +1,8 @@
 """The part of `revoke` and `remove` that concerns guests. It takes no signature and no agent, only root's login.
 
-The serving node, or *hub*, cuts a guest off, and every node records that this is for good. So does this computer, in
-case no node answers. If the serving node doesn't answer, the other nodes stop admitting the guest instead.
+A guest's serving node, or *hub* (`via` in the code), cuts the guest off. Every node *retires* the guest's key and
+address, which means that it records them as revoked for good. This computer records the key too, in case no node
+answers. If the hub doesn't answer, the other nodes stop admitting the guest instead.
 """
 
 from __future__ import annotations
@@ -51,7 +52,11 @@ class GuestRevocation:
         return make_retirement(self.inventory, self.facts, self.guests).addresses
 
     def carry_out(self, cut_off: Collection[str]) -> list[ServedGuest]:
-        """Cut the guests off, and delete their sections. Return those whose serving nodes have not confirmed that."""
+        """Cut the guests off, and delete their sections from the mesh file. Return the guests whose hubs haven't
+        confirmed the revocation.
+
+        `cut_off` has the values of --cut-off: the names and addresses whose logins the user is prepared to lose.
+        """
         owner_key = self.project.key
         retirement = make_retirement(self.inventory, self.facts, self.guests)
 
@@ -83,18 +88,21 @@ class GuestRevocation:
         """Return the nodes whose settings list any of the guests, each with those guests' names. These settings are
         left over after the revocation, and the command then cleans them up."""
         names = self.list_names()
-        admitted_names = {
-            node: Policy.of(facts.saved_settings).guest_names & names for node, facts in self.facts.items()
-        }
-        return {node: set(names) for node, names in admitted_names.items() if names}
+        names_by_node = {}
+        for node, facts in self.facts.items():
+            admitted_names = Policy.of(facts.saved_settings).guest_names & names
+            if admitted_names:
+                names_by_node[node] = set(admitted_names)
+        return names_by_node
 
     def list_names(self) -> set[str]:
         return {served.guest.name.raw for served in self.guests}
 
     def list_login_warnings(self) -> list[str]:
-        """Return a warning for each guest from which, according to its serving node, our own login there comes.
+        """Return a warning for each guest that is the source of our own ssh login to its hub, so that revoking the
+        guest would cut that login off.
 
-        That is only a node's word, which must not hold up a revocation.
+        This is only a warning, because the hub itself reports the source, and must not be able to block a revocation.
         """
         warnings = []
         for via, guest in self.guests:
@@ -108,15 +116,16 @@ class GuestRevocation:
     def _retire(self, retirement: RetireGuests) -> list[str]:
         """Have the nodes record the guests as revoked, and return the nodes that have confirmed it.
 
-        Every node gets the keys and addresses in `retirement`. A hub also gets the keys of the guests that it serves or
-        last did, which `retirement` lacks if only that hub vouches for them. A node that fails is set aside in the
-        session.
+        Every node gets the keys and addresses in `retirement`. That leaves out a key for which we only have one hub's
+        doubtful report, so each hub also gets the keys of its own guests that are being revoked. A node that fails is
+        set aside in the session.
         """
 
         def send(host: Host) -> Done:
             facts = self.facts[host.name]
-            sees_guests = facts.guest_interface is not None or bool(facts.guests)
-            if not sees_guests:  # either the host has none, or they are another unit's
+            reports_guests = facts.guest_interface is not None or bool(facts.guests)
+            if not reports_guests:
+                # The file may name the wrong systemd unit, which would confirm while the real one serves the guests.
                 check_mesh(host, facts, self.inventory)
 
             keys = set(retirement.keys)
@@ -144,12 +153,14 @@ class GuestRevocation:
         for node in confirmed:
             guests = self._list_guests_of(node)
             served_keys = {guest.public_key for guest in self.facts[node].guests}
-            cut_off = [guest.name for guest in guests if guest.public_key in served_keys]
-            if cut_off:
-                terminal.show(f"{node} has cut off {abbreviate_list(cut_off, 20)}, along with any open connections.")
+            cut_off_names = [guest.name for guest in guests if guest.public_key in served_keys]
+            if cut_off_names:
+                terminal.show(
+                    f"{node} has cut off {abbreviate_list(cut_off_names, 20)}, along with any open connections."
+                )
 
-            # This goes by names, because one may have had several keys.
-            unserved = sorted({guest.name for guest in guests if guest.name not in cut_off})
+            # Compare names rather than keys, because a guest may be listed once for each key that it has had.
+            unserved = sorted({guest.name for guest in guests if guest.name not in cut_off_names})
             if unserved:
                 terminal.show(f"{node} was not serving {abbreviate_list(unserved, 20)}, and never will again.")
 
@@ -160,9 +171,10 @@ class GuestRevocation:
         it because it still advertises the guest's network, and hasn't `confirmed` the revocation.
         """
         nodes = census.list_running(self.facts).values()
-        for member in census.list_others(nodes, confirmed):
+        for member in census.list_others(nodes, known=confirmed):
             names = []
             for via, guest in self.guests:
+                # The guest's present hub isn't a former one, and `require_cut_off` reports it.
                 if via == member.name.raw or guest.address is None:
                     continue
                 if any(guest.address in net for net in member.subnets):
@@ -184,21 +196,23 @@ class GuestRevocation:
         return all(name in confirmed for name in possible_hubs)
 
     def _stop_admitting(self, addresses: Collection[Address], cut_off: Collection[str]) -> None:
-        """Take the guests out of the settings of the nodes that answer. That is the fallback for when a hub hasn't
-        confirmed the revocation, and so may still pass its guests' packets on."""
+        """Take the guests out of the settings of the nodes that answer, and tell the user the outcome.
+
+        This is the fallback for when a hub hasn't confirmed the revocation, and so may still pass its guests' packets
+        on. `addresses` are the guests' addresses. The lock-out guard protects our logins, apart from those that the
+        user has named in --cut-off (`cut_off`).
+        """
         session = self.session
-        fleet = add_paths(
-            session, Fleet(file=MeshFile(self.inventory, sections=()), now=clock.wall(), facts=self.facts)
-        )
+        fleet = Fleet(file=MeshFile(self.inventory, sections=()), now=clock.wall(), facts=self.facts)
+        guard = LockoutGuard(add_paths(session, fleet), cut_off)  # it needs the addresses that our logins run between
         names = self.list_names()
-        closing = Closing(
-            session, LockoutGuard(fleet, cut_off), lambda node: leave_out_guests(node.saved_settings, names, addresses)
-        )
+        closing = Closing(session, guard, lambda node: leave_out_guests(node.saved_settings, names, addresses))
         closing.plan(self.facts.values())
         closed = closing.carry_out()
 
-        filtering = [name for name in closed if closing.changes[name].after.is_filtering]
-        terminal.say(*describe_outcome(filtering, closing.still_open_nodes).splitlines())
+        # A node without access rules lets everyone in, so we can't claim that it has taken access away.
+        closed_with_rules = [name for name in closed if closing.changes[name].after.is_filtering]
+        terminal.say(*describe_outcome(closed_with_rules, closing.still_open_nodes).splitlines())
 
 
 def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:

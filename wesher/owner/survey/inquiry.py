@@ -41,7 +41,7 @@ def check_members(
 
     judge = MemberJudge(file, nodes.values(), waived)
     answers: dict[Name, AskedMember] = {}
-    if judge.has_owner:
+    if judge.has_owner:  # in a mesh without an owner, no member can have rules to ask for
         asked = {member.name for member in members if can_answer(member)}
         awaited = {name for name in asked if not matches(waived, name.raw)}
         answers = _Inquiry(session, nodes, asked, awaited).run()
@@ -52,19 +52,21 @@ def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, 
     """Return the members without a login that say they don't trust this `owner`, and so would ignore what that key
     signs.
 
-    The running `nodes` ask each of them once, apart from the `skipped` names. One that doesn't answer isn't returned.
+    The members named in `skipped` aren't asked. The running `nodes` ask every other member once, and a member that
+    doesn't answer isn't returned.
     """
     members = census.list_others(nodes.values(), {*nodes, *skipped})
     asked = {member.name for member in members if can_answer(member)}
-    answers = _Inquiry(session, nodes, asked, awaited=set()).run()
+    answers = _Inquiry(session, nodes, asked, awaited=set()).run()  # with nobody awaited, there is only one round
     return [name for name, answer in answers.items() if answer.rules and owner not in answer.rules.owners]
 
 
 class _Inquiry:
     """Has the `nodes` ask the `asked` members for their rules.
 
-    A member's witnesses are the nodes that see it live. In each round, the next witness of every silent member asks it,
-    public ones first. The rounds go on until the `awaited` members have answered or gone offline, or time is up.
+    A member's *witnesses* are the nodes that see it live, with the public nodes before those behind NAT. In each round,
+    every member that hasn't answered yet is asked by one of its witnesses, which take turns. The rounds go on until the
+    `awaited` members have answered or gone offline, or time is up.
     """
 
     def __init__(self, session: Session, nodes: Mapping[str, Running], asked: set[Name], awaited: set[Name]) -> None:
@@ -89,21 +91,24 @@ class _Inquiry:
 
     def _run_round(self) -> bool:
         """Have each silent member asked once more, and return whether all the awaited answers are there."""
-        turns: dict[Name, str] = {}
+        witness_by_member: dict[Name, str] = {}
         for name, witnesses in self._witnesses.items():
             if name not in self._answers:
-                turns[name] = witnesses[self._tries[name] % len(witnesses)]
+                witness_by_member[name] = witnesses[self._tries[name] % len(witnesses)]
                 self._tries[name] += 1
 
-        _, failures = self._session.try_each(partial(self._ask_through, turns=turns), set(turns.values()))
+        ask = partial(self._ask_through, witness_by_member=witness_by_member)
+        _, failures = self._session.try_each(ask, set(witness_by_member.values()))
         for witness, error in failures.items():
             terminal.quote(witness, error.lines)
         return self._awaited <= self._answers.keys()
 
-    def _ask_through(self, host: Host, turns: Mapping[Name, str]) -> None:
-        """Have one witness ask the members that `turns` assigns to it, in batches. Raises HostError if it fails, or
-        takes too long."""
-        names = [name for name, witness in turns.items() if witness == host.name]
+    def _ask_through(self, host: Host, witness_by_member: Mapping[Name, str]) -> None:
+        """Have one witness ask the members that are assigned to it in this round, and store their answers.
+
+        Raises HostError if the witness fails, or takes too long.
+        """
+        names = [name for name, witness in witness_by_member.items() if witness == host.name]
         deadline = time.monotonic() + MAX_ASKING_S
         for start in range(0, len(names), MAX_ASKED_MEMBERS):
             if time.monotonic() > deadline:
@@ -112,6 +117,7 @@ class _Inquiry:
             batch = tuple(names[start : start + MAX_ASKED_MEMBERS])
             reports = host.ask(AskMembers(names=batch), RulesReports, TEST_TIMEOUT_S)
             for answer in reports.members:
+                # A member that is silent but still live is left for the next round.
                 is_conclusive = answer.rules is not None or not answer.is_live
                 if is_conclusive and answer.name in names:
                     self._answers[answer.name] = answer

@@ -27,15 +27,16 @@ def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
 
 
 def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -> None:
-    """Raise CommandError unless the file's owners are fit to give to a new node.
+    """Raise CommandError if the file's list of owners seems out of date, and so must not be given to a new node.
 
-    An old checkout or a reverted commit needs no `trust`, and would bring back an owner who has left. So it is an error
-    if even one node lacks an owner of the file, since the others may have missed the removal. An owner that the file
-    lacks is only an error if all the nodes have them.
+    An old checkout or a reverted commit can list an owner who has since been removed, and `trust` wouldn't catch that.
+    So each owner in the file must be an owner of every node: a single node may be the only one to know of the removal.
+    Conversely, an owner who is missing from the file is only an error if every node has that owner.
     """
     owned_nodes = {name: node for name, node in nodes.items() if node.owners}
-    other_owners = list_other_owners(owned_nodes.values(), inventory)
-    if list_unanimous_owners(other_owners, owned_nodes.values()):
+    owners_not_in_file = list_other_owners(owned_nodes.values(), inventory)
+    # The cases differ in what they report: the differences in both directions, or only the owners that nodes lack.
+    if list_unanimous_owners(owners_not_in_file, owned_nodes.values()):
         differences = list(compare_owners(owned_nodes, inventory))
     else:
         differences = list(describe_missing_owners(owned_nodes, inventory))

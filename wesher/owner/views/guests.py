@@ -74,7 +74,7 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
     That covers the guests that the hubs serve, and those that are only in the mesh file.
     """
     inventory = fleet.inventory
-    retired_keys = {key for node in fleet.facts.values() for key in node.retired.keys}
+    revoked_keys = {key for node in fleet.facts.values() for key in node.retired.keys}
 
     # Start with the guests that the hubs serve, and compare each with the file.
     reports = []
@@ -82,7 +82,7 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
         changing_names = {change.guest for change in HubChange.of(fleet.file, facts, fleet.now).list_changes()}
         is_changing_for_all = "" in changing_names  # a change that names no guest concerns all of them
         for guest in facts.guests:
-            if guest.public_key in retired_keys:
+            if guest.public_key in revoked_keys:
                 verdict = "revoked"
             elif not guest.is_from_file:
                 verdict = "added by hand"
@@ -112,8 +112,8 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
             reports.append(GuestReport(name, entry.via, str(entry.address), last_handshake_s=None, file=verdict))
 
     # Select by the patterns. A guest whose key in the file was revoked is shown as such, whatever its hub serves.
-    revoked_names = {name for name, entry in inventory.guests.items() if entry.public_key in retired_keys}
-    index = PatternIndex([(patterns, True)])
+    revoked_names = {name for name, entry in inventory.guests.items() if entry.public_key in revoked_keys}
+    index = PatternIndex([(patterns, True)])  # `find` is then non-empty for any name that matches a pattern
     selected = []
     for report in reports:
         if index.find(report.name) or index.find(report.via):
@@ -122,19 +122,20 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
 
 
 def list_missing_copies(fleet: Fleet) -> Iterator[str]:
-    """Yield a warning for each hub of whose guest-key the user has no copy.
+    """Yield a warning for each hub whose guest-key would be lost with it: either the file doesn't name the key, or the
+    user is an owner and has no copy of its private half.
 
-    The devices know their hub by that key. If the hub were lost, its replacement would need a new one, and every device
+    The devices know their hub by that key. If the hub were lost, its replacement would need a new key, and every device
     would have to be edited.
     """
-    for name, served in fleet.inventory.guest_nets.items():
+    for name, guest_net in fleet.inventory.guest_nets.items():
         interface = fleet.facts[name].guest_interface if name in fleet.facts else None
-        if served.key is None and interface is not None and fleet.inventory.list_guests_of(name):
+        if guest_net.key is None and interface is not None and fleet.inventory.list_guests_of(name):
             yield (
                 f"the file lacks the key of {name}'s guests, so losing {name} would mean editing every device; add "
                 f'guest-key = "{encode_key(interface.public_key)}" to its section, and run `trust` and `apply`'
             )
-        if served.key and fleet.own.is_owner and served.key not in fleet.own.guest_keys:
+        if guest_net.key and fleet.own.is_owner and guest_net.key not in fleet.own.guest_keys:
             yield (
                 f"you have no copy of the guest-key of {name}, so you couldn't replace that node; run: wesher-owner "
                 "apply"
@@ -142,8 +143,8 @@ def list_missing_copies(fleet: Fleet) -> Iterator[str]:
 
 
 def describe_adoption(hub: HubChange) -> list[terminal.Shown]:
-    """Return how to adopt the guests that were added on a hub by hand: an explanation, and the sections to paste into
-    the mesh file."""
+    """Return how to bring the guests that were added on a hub by hand (`hub.unlisted`) into the mesh file: an
+    explanation, and the sections to paste."""
     explanation = (
         f"{hub.node} has guests that were added by hand, and so have all its rights: "
         f"{abbreviate_list([guest.name for guest in hub.unlisted])}. Remove each with `wesher-owner revoke NAME`, or "
@@ -152,7 +153,7 @@ def describe_adoption(hub: HubChange) -> list[terminal.Shown]:
 
     lines = []
     interface = hub.facts.guest_interface
-    if interface and hub.wanted.net != interface.net:
+    if interface and hub.wanted.net != interface.net:  # the file doesn't have the network that these guests are in
         lines += [
             "",
             f"# in the section [{hub.node}], with the HOST that the devices connect to",

@@ -115,7 +115,12 @@ def group_by(items: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]
 
 
 class Mesh:
-    """The devices of a fleet, linked to each other. Each has its index in `devices` as its number."""
+    """The devices of a fleet, linked to each other. Each has its index in `devices` as its number.
+
+    `running` has the reports of the nodes whose agents have answered us, and `fleet.seen` has what those nodes say
+    about the other members. `fleet.health` has the results of each node's own checks, in which `broken` lists the peers
+    without a working tunnel, or is None if the node has tested no tunnel.
+    """
 
     def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
@@ -131,7 +136,9 @@ class Mesh:
 
         self.families = group_by(self.devices, lambda device: device.family)
         self.up = [node for node in self.nodes.values() if not node.is_down]
-        self._fill_in_ordinary_paths()
+
+        # The paths come from two sources: the direct ones that nodes omit for brevity, and those that they report.
+        self._fill_in_omitted_paths()
         for name in fleet.health:
             self._read_paths(self.nodes[name])
 
@@ -169,7 +176,7 @@ class Mesh:
         if groups:
             family = groups[0]
         elif token:
-            family = f"{show_name(token[:-1])}*"
+            family = f"{show_name(token[:-1])}*"  # escape the pattern's prefix, but not its final *
         else:
             family = _NUMBERED_ENDING.sub("*", show_name(name))
 
@@ -180,7 +187,9 @@ class Mesh:
     def _add_nodes(self) -> dict[str, Device]:
         """Add the nodes with a login and then those without, and return them by name."""
         nodes = {}
-        for name in (*self.fleet.chosen, *(state.name for state in self.fleet.members)):
+        names_without_login = [state.name for state in self.fleet.members]
+        for name in (*self.fleet.chosen, *names_without_login):
+            # What the others say about a node is only needed if it hasn't reported itself.
             member = None if name in self.running else self.fleet.seen.get(name)
             nodes[name] = self._add_node(name, member, is_down=name in self.fleet.down)
         return nodes
@@ -194,7 +203,7 @@ class Mesh:
             node.address = member.address
             node.version = member.version
             node.is_hidden = member.is_hidden
-            node.subnets = dict.fromkeys(member.subnets)
+            node.subnets = dict.fromkeys(member.subnets)  # None means that a subnet's health is unknown
             node.state = "alive, but not checked"
         if name in self.running:
             self._copy_own_report(node)
@@ -221,6 +230,7 @@ class Mesh:
         node.version = facts.version
         node.is_hidden = running.is_hidden
 
+        # Each subnet maps to its health. If the agent reports no subnets, use the settings, with the health unknown.
         saved_routes = facts.saved_settings.routes
         if running.routes:
             node.subnets = {route.subnet: route.is_healthy for route in running.routes}
@@ -247,15 +257,15 @@ class Mesh:
                     guest.groups.clear()
             else:
                 guest.address = file_guests[name].address
-            self._set_guest_state(guest, node, is_listed=name in file_guests)
+            self._set_guest_state(guest, node, is_in_file=name in file_guests)
             node.guests.append(guest)
             yield guest
 
-    def _set_guest_state(self, guest: Device, server: Device, *, is_listed: bool) -> None:
-        """Give a guest its level, state and notes, from what its hub (`server`) reports and whether that hub can be
-        reached.
+    def _set_guest_state(self, guest: Device, server: Device, *, is_in_file: bool) -> None:
+        """Give a guest its level, state and notes, from what its hub (`server`) reports.
 
-        Only a guest that `is_listed` in the file can count as cut off.
+        A guest is shown as cut off if its hub is down, or if the hub's endpoint is dead and the guest isn't connected.
+        That only applies to a guest that `is_in_file`.
         """
         facts = self.fleet.facts.get(server.name)
         if facts:
@@ -263,7 +273,7 @@ class Mesh:
             if guest.served and guest.served.last_handshake_s is None:
                 guest.notes.append(f"{server} only remembers handshakes since its interface for guests last started.")
 
-        if is_listed and self._is_cut_off(guest, server):
+        if is_in_file and self._is_cut_off(guest, server):
             guest.level = Condition.DOWN
             if guest.served and not server.is_down:
                 guest.state = f"cut off, {guest.state}"
@@ -281,28 +291,31 @@ class Mesh:
         check = self.fleet.endpoints.get(server.name)
         return check is not None and check.is_failure and guest.level is not Condition.OK
 
-    def _fill_in_ordinary_paths(self) -> None:
+    def _fill_in_omitted_paths(self) -> None:
         """Store the direct paths that the nodes have left out of their answers.
 
-        To keep its answer brief, a node omits the ordinary members, which are alive, approved and reached directly. So
-        if it has tested its tunnels, every live node that it doesn't list has a direct path to it.
+        A node may give a brief answer, which omits the members that are alive, approved and reached directly. If it has
+        also tested its tunnels, we call it a *brief node*. It has a direct path to any live node that it doesn't list.
         """
-        listed: dict[Device, set[str]] = {}  # for each node with a brief answer, the members that it does list
+        listed_by_brief_node: dict[Device, set[str]] = {}
         for name, health in self.fleet.health.items():
             if self.running[name].omitted_members and health.broken is not None:
-                listed[self.nodes[name]] = {member.name.raw for member in self.running[name].members}
+                listed_by_brief_node[self.nodes[name]] = {member.name.raw for member in self.running[name].members}
 
-        # First assume a direct path for every pair of which at least one end has given a brief answer.
+        # First assume a direct path for every pair of which at least one end is a brief node.
         alive = [node for node in self.up if node.name in self.running or node.name in self.fleet.seen]
         for node in alive:
-            node.paths = dict.fromkeys(alive if node in listed else listed, _DIRECT)
+            peers = alive if node in listed_by_brief_node else list(listed_by_brief_node)
+            node.paths = dict.fromkeys(peers, _DIRECT)
             node.paths.pop(node, None)
 
         # Then remove the paths to the members that a node does list, which may not be direct. Such a path only stays if
         # the other end has omitted this node, and so considers it direct.
-        for node, names in listed.items():
-            for peer in filter(None, map(self.nodes.get, names)):
-                if peer not in listed or node.name in listed[peer]:
+        for node, names in listed_by_brief_node.items():
+            listed_peers = [self.nodes[name] for name in names if name in self.nodes]
+            for peer in listed_peers:
+                is_omitted_by_peer = peer in listed_by_brief_node and node.name not in listed_by_brief_node[peer]
+                if not is_omitted_by_peer:
                     node.paths.pop(peer, None)
                     peer.paths.pop(node, None)
 
@@ -317,7 +330,8 @@ class Mesh:
         broken_names = {name.raw for name in broken_peers}
 
         members = self.running[node.name].members
-        if self.running[node.name].omitted_members:  # a tunnel can be broken although all looks well with its member
+        if self.running[node.name].omitted_members:
+            # A brief answer omits the members that look fine in gossip, even if their tunnel is broken. Add those back.
             members += tuple(Member(name=name, state="alive") for name in broken_peers)
 
         for member in members:
@@ -366,7 +380,7 @@ def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
 
     text = f"via {relay_name}"
     if reason:
-        # Both ends show the same text, so it can't say which end is meant.
+        # The page shows this text at both ends of the path, where "here" or "there" would be wrong for one of them.
         explanation = PATH_REASONS[reason][0].removesuffix(" here").removesuffix(" there")
         if explanation:
             text += f" ({explanation})"

@@ -59,7 +59,11 @@ class Dot(NamedTuple):
 
 @dataclass(eq=False)
 class Card:
-    """A box on the map, for one node or for several."""
+    """A box on the map, for one node or for several.
+
+    Its *tags* are small labels beside it, for its nodes' guests and subnets. `height` is that of the box alone, and
+    `room` is the height that the box and its tags need in their column.
+    """
 
     WIDTH: ClassVar = 208
 
@@ -132,9 +136,10 @@ def draw_map(mesh: Mesh) -> Map:
     """Put the nodes on cards, place those in two columns, and draw the paths between them."""
     nodes: list[Device] = []
     for family in mesh.families.values():
-        nodes += [device for device in family if not device.server]
+        nodes += [device for device in family if not device.server]  # only a guest has a server
     cards = [Card(number, card_nodes) for number, card_nodes in enumerate(_group_into_cards(nodes))]
 
+    # If the mesh has both public nodes and nodes behind NAT, each kind gets its own column.
     hidden_states = {card.nodes[0].is_hidden for card in cards}
     is_split = True in hidden_states and False in hidden_states
     top = _TOP_PX if is_split else 0  # for the columns' headings
@@ -164,7 +169,11 @@ def _assign_sides(cards: Sequence[Card], *, is_split: bool) -> list[int]:
 
 
 def _spread_vertically(cards: Sequence[Card], column_heights: Sequence[int], top: int) -> None:
-    """Set each card's `y`, so that both columns fill the height of the taller one."""
+    """Set each card's `y`, so that both columns fill the height of the taller one.
+
+    Each card is centred in a slot, which has the `room` that the card and its tags need, and an equal share of the
+    column's spare height.
+    """
     for side, column in group_by(cards, lambda card: card.side).items():
         spare_per_card = (max(column_heights) - column_heights[side]) // len(column)
         slot_top = top
