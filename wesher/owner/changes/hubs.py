@@ -1,4 +1,10 @@
-"""How the guests that a node serves differ from those in the mesh file."""
+"""How the guests that a node serves differ from those in the mesh file.
+
+A guest is either *from the file*, or was added on the node by hand, in which case other nodes take it for that node.
+The file *adopts* such a guest by listing it. Besides its tunnel, a guest may have *names*, which is DNS for the nodes'
+names, and an *exit* to the internet. Throughout, `old` is a guest as the node serves it now, and `new` is the same
+guest as the file wants it.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +46,10 @@ class _Difference(NamedTuple):
 
 @dataclass(frozen=True)
 class HubChange:
-    """One node's guests as its `facts` have them at the time `now`, and as they are `wanted` by the file."""
+    """One node's guests as its `facts` have them at the time `now`, and as they are `wanted` by the file.
+
+    `wanted.net` is the network of the node's guests, or None if the file doesn't make the node a hub.
+    """
 
     file: MeshFile
     facts: Facts
@@ -67,15 +76,15 @@ class HubChange:
 
     @property
     def missing_key(self) -> bytes | None:
-        """The guest-key that the file gives the node, if the node doesn't have it yet. That is the WireGuard key by
-        which the devices know their hub."""
-        served = self.inventory.guest_nets.get(self.node)
+        """The public half of the guest-key that the file gives the node, if the node doesn't have that key yet. It
+        is None if the node has it, or if the file names none."""
+        guest_net = self.inventory.guest_nets.get(self.node)
         interface = self.facts.guest_interface
-        if served is None:
+        if guest_net is None:  # the file doesn't make it a hub
             return None
-        if interface is not None and interface.public_key == served.key:
+        if interface is not None and interface.public_key == guest_net.key:
             return None
-        return served.key
+        return guest_net.key
 
     @property
     def may_fetch_key(self) -> bool:
@@ -110,10 +119,10 @@ class HubChange:
                 continue
             if new is None:  # the file has deleted it, or has changed its key or its address
                 continue
-            if self._is_overdue(old, new):  # its time is up, and the node's clock can't be relied on to end it
+            if self._should_have_expired(old, new):  # the node still admits it, although its time is up
                 continue
-            # The node's firewall knows a guest by its old name until the end. If the new rules treat that name
-            # differently, the guest has to wait, or it would meanwhile have another's rights.
+            # The node's firewall knows a renamed guest by its old name until the rollout ends. If the new rules give
+            # the two names different rights, the guest is cut off until then, or it would have the wrong ones.
             if policy.list_grants(FromGuest(old.name.raw)) != policy.list_grants(FromGuest(new.name.raw)):
                 continue
 
@@ -130,22 +139,28 @@ class HubChange:
 
     @property
     def connected(self) -> list[Guest]:
-        """Those of the `staying` guests that can connect right now. While the hub's interface is down, that excludes
-        any that it isn't serving, because bringing one back before the settings have changed would give it the old
-        rights."""
+        """The guests that the hub may admit before the nodes have their new settings.
+
+        Normally these are all the `staying` guests, which keep their tunnels during the rollout. But if the hub's
+        interface isn't reported as up, as after an interrupted change, only those that have had a handshake on it
+        count. Any other may be cut off at present, and admitting it before the settings have changed would give it its
+        old rights back.
+        """
         interface = self.facts.guest_interface
         if interface and interface.is_up:
             return self.staying
         return [guest for guest in self.staying if guest.last_handshake_s is not None]
 
-    def _is_overdue(self, old: Guest, new: Guest) -> bool:
+    def _should_have_expired(self, old: Guest, new: Guest) -> bool:
         """Return whether the file's expiry has passed by this computer's clock, but the node still admits the guest."""
         return has_expired(new.expires_at, self.now) and not old.is_expired
 
     @property
     def unlisted(self) -> list[Guest]:
-        """The guests that were added on the node by hand, and that the file doesn't take over, although it could list
-        them."""
+        """The guests that were added on the node by hand, and that the file doesn't list with the same key and address.
+
+        There are none if the file can't list guests at all, which takes an owner and an IPv4 overlay net.
+        """
         if not self.facts.guests or not can_have_guests(self.inventory):
             return []
         adopted = {(guest.public_key, guest.address) for guest in self.wanted.guests}
@@ -186,13 +201,16 @@ class HubChange:
             yield GuestChange(self.node, name, _describe_new_expiry(old, to_guest(name, entry)))
 
     def _describe_admission(self, new: Guest, *, is_returning: bool) -> GuestChange:
-        """Return the line of a plan for a guest that the node doesn't serve yet. One that `is_returning` has been
-        deleted from the file before, so that is stressed."""
+        """Return the line of a plan for a guest that the node doesn't serve yet.
+
+        If the guest `is_returning`, it was once deleted from the file, and the line points that out in capitals.
+        """
         verb = "RETURNS" if is_returning else "is admitted"
         text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
         if has_expired(new.expires_at, self.now):
             text += ", but has expired"
-        elif new.expires_at is not None or is_returning:  # it may have had an expiry before
+        elif new.expires_at is not None or is_returning:
+            # For a guest that returns, even the lack of an expiry is spelled out, because it may have had one before.
             text += f", {describe_term(new.expires_at)}"
         return GuestChange(self.node, new.name.raw, text)
 
@@ -201,16 +219,17 @@ class HubChange:
         name = new.name.raw
         for difference in _compare(old, new):
             yield GuestChange(self.node, name, difference.text, needs_new_config=difference.needs_new_config)
-        if self._is_overdue(old, new) and self.expiry_problem:
+        # With an `expiry_problem`, such as a wrong clock, the node can't be relied on to end the access by itself.
+        if self._should_have_expired(old, new) and self.expiry_problem:
             yield GuestChange(self.node, name, "should have expired, and is cut off")
-        for target in describe_new_subnets(self.file, name, old.reach, new.reach):
+        for target in describe_new_subnets(self.file, name, old.reach, new.reach):  # "port 22 of 10.1.0.0/24"
             yield GuestChange(self.node, name, f"gains {target}")
 
     def _keeps_configuration(self, old: Guest, name: str) -> bool:
         """Return whether a guest that moves to another hub can keep the configuration on its device.
 
-        It can if that hub takes over this one's key, network and port, and nothing else changes for the device. `name`
-        is the guest's name in the file.
+        That requires the new hub to be this node's `heir`, which takes over its guest-key. The heir must also serve the
+        same network and port, and nothing else may change for the device. `name` is the guest's name in the file.
         """
         interface = self.facts.guest_interface
         if interface is None or self.heir != self.inventory.guests[name].via:
@@ -227,16 +246,17 @@ class HubChange:
 
     def _list_interface_changes(self) -> Iterator[GuestChange]:
         """Yield the lines of a plan for the WireGuard interface on which the node serves its guests."""
-        if self.wanted.net is not None:
+        if self.wanted.net is not None:  # the node is to be a hub
             difference = self._compare_interface()
             if difference is not None:
                 yield GuestChange(self.node, "", difference.text, needs_new_config=difference.needs_new_config)
             return
 
-        present = self.facts.guest_interface
-        if present and present.is_from_file and not present.is_dormant:
+        # The node isn't to be a hub. A dormant interface has stopped serving already, and only keeps its key.
+        interface = self.facts.guest_interface
+        if interface and interface.is_from_file and not interface.is_dormant:
             yield GuestChange(self.node, "", "stops serving guests")
-        if self.heir:
+        if self.heir:  # the node to which the file gives this one's guest-key
             yield GuestChange(self.node, "", f"erases the guests' key, once {self.heir} has it")
 
     def _compare_interface(self) -> _Difference | None:
@@ -268,13 +288,16 @@ class HubChange:
             if self.facts.running and self.facts.running.advertised_address:
                 hosts.append(str(self.facts.running.advertised_address))
             for host in hosts:
-                if _is_new_outer_address(host, present):
+                if _is_new_public_address(host, present):
                     return _Difference(f"restricts its exit for its new address, {host}")
         return None
 
 
-def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
-    """Return whether `host` is a public IPv4 address that the node's exit doesn't know as the node's own yet."""
+def _is_new_public_address(host: str, interface: GuestInterface) -> bool:
+    """Return whether `host`, at which a hub is reached, is a public IPv4 address that the hub has yet to block.
+
+    A hub keeps the guests that use its exit away from its own public addresses, which it lists in `outer_addresses`.
+    """
     try:
         address = IPv4Address(host)
     except ValueError:  # an exit carries no IPv6, and a DNS name may resolve differently on the node
@@ -326,6 +349,7 @@ def list_drift(file: MeshFile, facts: Facts, now: float) -> list[str]:
     serve the guests that it should."""
     drift = list_setting_drift(file, facts)
     hub = HubChange.of(file, facts, now)
-    if hub.unlisted or any(hub.list_changes()):
+    has_guests_outside_file = bool(hub.unlisted)  # they were added on the node by hand
+    if has_guests_outside_file or any(hub.list_changes()):
         return list(dict.fromkeys([*drift, "guests"]))
     return drift

@@ -116,15 +116,22 @@ class Plan:
 
     def only_forgets(self, guests: Collection[str]) -> bool:
         """Return whether all that the plan does is to delete these guests, and the routes to them, from the nodes'
-        settings. `revoke` may then carry it out, without applying unrelated edits of the file."""
+        settings. It may also restrict an exit, but not change what a hub serves.
+
+        `revoke` may then carry out the plan, without applying unrelated edits of the file.
+        """
         for node in self.nodes.values():
-            if node.old.diff(node.new) != node.old.diff(leave_out_guests(node.old, guests, addresses=())):
+            without_guests = leave_out_guests(node.old, guests, addresses=())
+            if node.old.diff(node.new) != node.old.diff(without_guests):
                 return False
         return not self.hubs and all(change.opens_nothing for change in self.exits.values())
 
     def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
-        """Return whether the plan only makes the edit from the `old` file to the `new` one, and no change that was
-        already pending."""
+        """Return whether the plan does nothing but carry out the edit from the `old` file to the `new` one.
+
+        Each setting that it changes must go from its value in `old` to its value in `new`, and no hub or exit may
+        change. If the user has agreed to the edit, such a plan needs no second confirmation.
+        """
         for name, node in self.nodes.items():
             before = old.select(name)
             after = new.select(name)
@@ -140,30 +147,33 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     facts = {name: fleet.facts[name] for name in chosen if name in fleet.facts}
     guard = LockoutGuard(fleet, scope.cut_off)
     lockouts: dict[str, list[Lockout]] = {}
-    findings = [] if scope.edited_guests else list(_check_assertions(fleet))
+    is_about_whole_file = not scope.edited_guests  # as opposed to a command that only edits some guests
+    findings = list(_check_assertions(fleet)) if is_about_whole_file else []
 
     # Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel.
     revoked_guests = []
     for name, entry in fleet.inventory.guests.items():
-        if witness := fleet.guest_history.find_witness(entry):
+        if witness := fleet.guest_history.find_witness(entry):  # whoever says that the guest is revoked
             revoked_guests.append(name)
             text = f"according to {witness}, the guest {name} has a key or an address that was revoked for good"
             findings.append(problem(f"{text}; update your copy of the file, or delete that section"))
     file = fleet.file.leave_out_guests(revoked_guests) if revoked_guests else fleet.file
 
-    # The guests that each node serves
+    # The guests that each node serves. `all_hubs` compares them for every node, and `hubs` keeps those that change.
     all_hubs = {name: HubChange.of(file, node, fleet.now) for name, node in facts.items()}
     known_keys = {guest.public_key for guest in fleet.guest_history.known}
     guest_changes = [line for hub in all_hubs.values() for line in hub.list_changes(known_keys)]
     hubs = {line.node: all_hubs[line.node] for line in guest_changes}
     spared = {}
     for name, hub in hubs.items():
+        # A guest that carries one of our logins keeps its tunnel, and the login is reported as a lock-out.
         spared[name] = guard.list_endangered_guests(hub)
         lockouts[name] = list(spared[name].values())
     findings += conflicts.check_guests(file, fleet, all_hubs.values(), hubs)
     recipients, waiting = _plan_key_deliveries(fleet, hubs, scope)
 
-    # The settings. Some names are only a node's word, and no node may choose what the others have to parse.
+    # The settings. Each node is told which nodes may not relay. Some of `fleet.names` were reported by nodes, which may
+    # be hostile, so only well-formed names are passed on.
     non_relays = tuple(Name(name) for name in fleet.names if NAME_PATTERN.fullmatch(name) and not file.may_relay(name))
     requests = {}
     nodes = {}
@@ -176,10 +186,11 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
         if lockout and not lockouts.get(name):
             lockouts[name] = [lockout]
 
-    # The exit nodes' filters
+    # The exit nodes' filters, which limit what guests reach at the nodes' public addresses
     exits = {}
     if scope.new_nodes:
-        # This plan only filters the new nodes' addresses, and no mistake that was found above may prevent that.
+        # The command has just added nodes, and this plan only has the exits filter their public addresses. No mistake
+        # that was found above may prevent that.
         findings.clear()
     findings += list_exit_warnings(file, fleet)
     for change in compare_exits(file, fleet, chosen, scope.released, only=scope.new_nodes):
@@ -189,6 +200,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
             lockouts.setdefault(change.hub, []).extend(endangered.values())
             findings.append(problem(f"the exit of {change.hub} would cut off your own login"))
 
+    # Warn of whatever in the file probably isn't what was meant, such as a section that matches no node.
     doubts = [*file.list_doubts([*fleet.names, *fleet.tokens]), *describe_missing_routes(file)]
     findings += map(warning, dict.fromkeys(doubts))
     return Plan(
@@ -212,7 +224,8 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
 def _check_assertions(fleet: Fleet) -> Iterator[Finding]:
     """Yield a problem for each assertion in the file that matches no node.
 
-    Revoking a device doesn't turn its name into a typo, so revoked nodes and former guests still count as matches.
+    An assertion states what access must or must not exist. If it matches no node, as after a typo, it could never fail.
+    But a revoked node or a former guest is no typo, so those still count as matches.
     """
     revoked: set[str] = set()
     for node in fleet.running.values():
@@ -241,13 +254,13 @@ def _plan_key_deliveries(
     recipients = {}
     waiting = {}
     for name, hub in lacking.items():
-        is_at_hand = hub.missing_key in scope.new_keys or hub.missing_key in fleet.own.guest_keys
+        has_local_copy = hub.missing_key in scope.new_keys or hub.missing_key in fleet.own.guest_keys
         can_be_fetched = fleet.own.is_owner and hub.may_fetch_key and hub.missing_key in keys_on_nodes
         if name not in approved:
             waiting[name] = (
                 f"its login leads to no running, approved node; after a rebuild, run: wesher-owner add {name}"
             )
-        elif is_at_hand or can_be_fetched:
+        elif has_local_copy or can_be_fetched:
             recipients[name] = approved[name]
         else:
             waiting[name] = (

@@ -1,4 +1,8 @@
-"""How a node with a login differs from the mesh file."""
+"""How a node with a login differs from the mesh file.
+
+A node's setting `unsigned` lists the names under which it admits peers without an owner's approval, or is "all". It is
+meant for *Go nodes*, which run the original wesher, written in Go, and can't be approved.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,11 @@ from wesher.owner.fleet import census
 
 
 def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
-    """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
+    """Return the names of the node's settings that differ from the file.
+
+    For its rules, guests and accepted routes, we compare the values that it is running with, and for the rest the saved
+    ones.
+    """
     wanted = select_changes(file, facts)
     changes = list_differences(facts.settings_in_force, wanted)
     return [change.option.name for change in changes]
@@ -62,7 +70,7 @@ def _find_unsigned_problem(inventory: Inventory, name: str, node: Running) -> st
         return f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
 
     fix = census.make_unsigned_fix(node.unsigned.split(","), census.list_go_names([node], inventory))
-    if not fix:
+    if not fix:  # every name in `unsigned` is a Go node's
         return ""
     return (
         f"{name} admits anyone with the cluster key under a name that is not a Go node's; run: "

@@ -124,13 +124,20 @@ class Fleet:
         for name, node in self.running.items():
             policy = Policy.of(self.facts[name].settings_in_force)
             nodes[name] = NodeState(name, node.address, in_force=policy, routes=policy)
+
+        # A member without a login only reports a hash of its rules, so its policy may be unknown while its routes are
+        # known. That is why NodeState has both.
         for state in (*self.members, *self.other_members):
             nodes[state.name] = NodeState(state.name, state.member.address, state.infer_policy(self.file), state.routes)
         return nodes
 
     @cached_property
     def down(self) -> set[str]:
-        """The nodes that have stopped, and those that we couldn't ask and that the others have lost."""
+        """The names of the nodes that are down.
+
+        Either the host has answered and its agent isn't running, or we have no answer from the host, and the other
+        nodes list it but none of them as alive.
+        """
         stopped = self.facts.keys() - self.running.keys()
         lost = {name for name, member in self.seen.items() if member.state != "alive" and name not in self.facts}
         return stopped | lost

@@ -89,6 +89,8 @@ class TrustFile:
         """Return the inventory in one entry, after checking that it isn't in a later format."""
         with self._explaining_errors():
             StoredFile.TRUST.check_json(self.path, entry)
+            # A later release may have appended fields to a login or a guest. They would be part of what the user has
+            # reviewed, so we can't ignore them.
             for part, max_fields in _MAX_FIELDS.items():
                 if any(isinstance(fields, list) and len(fields) > max_fields for fields in entry[part].values()):
                     raise LaterFormat(self.path)
@@ -114,10 +116,10 @@ def _format_entry(inventory: Inventory) -> dict[str, Any]:
 
     guest_nets = {}
     guest_keys = {}
-    for name, served in inventory.guest_nets.items():
-        guest_nets[name] = [str(served.net), [served.endpoint.host, served.endpoint.port]]
-        if served.key:
-            guest_keys[name] = encode_key(served.key)
+    for name, guest_net in inventory.guest_nets.items():
+        guest_nets[name] = [str(guest_net.net), [guest_net.endpoint.host, guest_net.endpoint.port]]
+        if guest_net.key:
+            guest_keys[name] = encode_key(guest_net.key)
 
     guests = {}
     for name, guest in inventory.guests.items():
@@ -151,6 +153,7 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         guest_nets[name] = GuestNet(IPv4Network(net), Contact(host, port), guest_keys.get(name))
 
     guests = {}
+    # `expiry` has one item, or none in format 1.
     for name, (via, public_key, address, has_names, has_exit, *expiry) in entry["guests"].items():
         guests[name] = GuestEntry(via, parse_public_key(public_key), IPv4Address(address), has_names, has_exit, *expiry)
 
@@ -210,19 +213,19 @@ def _list_moved_keys(old: Inventory, new: Inventory) -> Iterator[Difference]:
 
     `apply` sends a hub that private key, so a commit could otherwise have it sent to an attacker unnoticed.
     """
-    old_places = _locate_keys(old)
-    for key, place in _locate_keys(new).items():
+    old_places = _describe_key_destinations(old)
+    for key, place in _describe_key_destinations(new).items():
         if old_places.get(key) != place:
             yield Difference(f"PRIVATE KEY of the guest-key {encode_key(key)}", old_places.get(key, "-"), place)
 
 
-def _locate_keys(inventory: Inventory) -> dict[bytes, str]:
-    """Return the node and the login to which each guest-key's private key goes, as a text."""
+def _describe_key_destinations(inventory: Inventory) -> dict[bytes, str]:
+    """Return where `apply` would send the private half of each guest-key, as "on NODE, at LOGIN", by public key."""
     places = {}
-    for name, served in inventory.guest_nets.items():
-        if served.key:
+    for name, guest_net in inventory.guest_nets.items():
+        if guest_net.key:
             login = inventory.nodes.get(name) or "no login"
-            places[served.key] = f"on {name}, at {login}"
+            places[guest_net.key] = f"on {name}, at {login}"
     return places
 
 
@@ -259,16 +262,16 @@ def follow_edit(trusted: Inventory, before: Inventory, after: Inventory) -> Inve
     """
     return replace(
         trusted,
-        groups=_follow_groups(trusted, before, after),
+        groups=_replay_on_groups(trusted, before, after),
         net=trusted.net if after.net == before.net else after.net,
-        owners=_follow_owners(trusted, before, after),
-        nodes=_follow(trusted.nodes, before.nodes, after.nodes),
-        guest_nets=_follow(trusted.guest_nets, before.guest_nets, after.guest_nets),
-        guests=_follow_guests(trusted, before, after),
+        owners=_replay_on_owners(trusted, before, after),
+        nodes=_replay_edit(trusted.nodes, before.nodes, after.nodes),
+        guest_nets=_replay_edit(trusted.guest_nets, before.guest_nets, after.guest_nets),
+        guests=_replay_on_guests(trusted, before, after),
     )
 
 
-def _follow_groups(trusted: Inventory, before: Inventory, after: Inventory) -> dict[str, Sequence[str]]:
+def _replay_on_groups(trusted: Inventory, before: Inventory, after: Inventory) -> dict[str, Sequence[str]]:
     """Return the trusted groups after one of our own edits.
 
     A device that the edit has added becomes a trusted member of each group that matches it. No other change is trusted.
@@ -283,8 +286,11 @@ def _follow_groups(trusted: Inventory, before: Inventory, after: Inventory) -> d
     return groups
 
 
-def _follow_owners(trusted: Inventory, before: Inventory, after: Inventory) -> list[OwnerEntry]:
-    """Return the trusted owners, without those that the edit has removed, and with those that it has added."""
+def _replay_on_owners(trusted: Inventory, before: Inventory, after: Inventory) -> list[OwnerEntry]:
+    """Return the trusted owners after one of our own edits, which has turned the inventory `before` into `after`.
+
+    The owners that the edit has removed are dropped, and those that it has added become trusted.
+    """
     removed_keys = set(before.owner_keys) - set(after.owner_keys)
     old_keys = {*before.owner_keys, *trusted.owner_keys}
     remaining = [owner for owner in trusted.owners if owner.key not in removed_keys]
@@ -292,13 +298,13 @@ def _follow_owners(trusted: Inventory, before: Inventory, after: Inventory) -> l
     return remaining + added
 
 
-def _follow_guests(trusted: Inventory, before: Inventory, after: Inventory) -> dict[str, GuestEntry]:
+def _replay_on_guests(trusted: Inventory, before: Inventory, after: Inventory) -> dict[str, GuestEntry]:
     """Return the trusted guests, updated for those that one of our own edits has added, changed or removed.
 
     A guest that wasn't trusted before doesn't become so by being changed. Renaming a node rewrites the sections of all
     its guests, among which may be one that a `git pull` has just brought.
     """
-    guests = _follow(trusted.guests, before.guests, after.guests)
+    guests = _replay_edit(trusted.guests, before.guests, after.guests)
     for name, entry in before.guests.items():
         was_trusted = entry == trusted.guests.get(name)
         is_edited = entry != after.guests.get(name)
@@ -307,19 +313,20 @@ def _follow_guests(trusted: Inventory, before: Inventory, after: Inventory) -> d
     return guests
 
 
-def _follow(trusted: Mapping[str, _T], before: Mapping[str, _T], after: Mapping[str, _T]) -> dict[str, _T]:
+def _replay_edit(trusted: Mapping[str, _T], before: Mapping[str, _T], after: Mapping[str, _T]) -> dict[str, _T]:
     """Return a copy of `trusted` with the same removals, additions and changes that lead from `before` to `after`."""
-    followed = dict(trusted)
+    updated = dict(trusted)
     for name in before.keys() - after.keys():
-        followed.pop(name, None)
+        updated.pop(name, None)
     for name, value in after.items():
         if name not in before or value != before[name]:
-            followed[name] = value
-    return followed
+            updated[name] = value
+    return updated
 
 
 def _describe_publisher(inventory: Inventory) -> str:
+    """Return the fingerprint of the publisher's key, with which releases are signed, or "-" if there is none."""
     if not inventory.publisher:
         return "-"
-    key = inventory.publisher.split()[1]
+    key = inventory.publisher.split()[1]  # an ssh public key, as in "TYPE BASE64"
     return make_ssh_fingerprint(key)

@@ -40,7 +40,10 @@ class Fate(Enum):
 
 @dataclass(eq=False)
 class Departure:
-    """Runs `wesher leave` on the nodes that `remove` retires, and records in `fates` how that has gone for each."""
+    """Runs `wesher leave` on the nodes that `remove` retires, and records in `fates` how that has gone for each.
+
+    A node that is still to be stopped has the fate FAILED, until we know that it has stopped.
+    """
 
     session: Session
     inventory: Inventory
@@ -51,7 +54,7 @@ class Departure:
     def begin(cls, session: Session, inventory: Inventory, names: Collection[str]) -> Departure:
         """Log in to those of these nodes that have a login, and learn where there is anything to stop."""
         logins = {name: login for name, login in list_logins(inventory).items() if name in names}
-        session.log_in(logins, any_will_do=True)
+        session.log_in(logins, any_will_do=True)  # a host that fails must not keep us from the others
 
         def read_own_facts(host: Host) -> Facts:
             facts = read_facts(host)
@@ -66,12 +69,12 @@ class Departure:
             failure = session.failures.get(name)
             if isinstance(failure, NotInstalled) or (name in facts and not facts[name].is_member):
                 fates[name] = Fate.GONE_ALREADY
-                session.failures.pop(name, None)
+                session.failures.pop(name, None)  # with nothing to stop, a missing wesher is no error
                 session.dismiss([name])
             elif isinstance(failure, Unreachable) and not session.hosts[name].is_logged_in:
                 fates[name] = Fate.UNREACHED
             else:
-                fates[name] = Fate.FAILED
+                fates[name] = Fate.FAILED  # until it is stopped
         return cls(session, inventory, fates, facts)
 
     def list_reached_through_mesh(self) -> list[str]:
@@ -80,8 +83,10 @@ class Departure:
         names = []
         for name in self._list_pending():
             node = self.facts[name].running
+            # We may know the login's TCP connection as this computer sees it, and as the host does. Either counts.
             for path in self.session.hosts[name].list_paths():
-                is_to_overlay_address = node is not None and path.target in node.net  # the file may have no net
+                # Use the overlay net that the node reports, because the file may have none.
+                is_to_overlay_address = node is not None and path.target in node.net
                 if is_to_overlay_address or is_in_mesh(path.source, self.inventory):
                     names.append(name)
                     break
@@ -115,7 +120,7 @@ class Departure:
             departed = retry(_LEAVE_TIMEOUT_S, find_departed, is_good=lambda departed: departed == unanswered)
         for name in departed:
             self.fates[name] = Fate.SEEN_LEAVING
-            del session.failures[name]
+            del session.failures[name]  # the lost connection was only the result of its leaving
         session.dismiss(departed)
 
     def stop_rest(self) -> None:

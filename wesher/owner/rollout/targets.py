@@ -1,4 +1,8 @@
-"""What the words after `revoke` and `remove` stand for: nodes, keys, tokens, guests and groups."""
+"""What the words after `revoke` and `remove` stand for: nodes, keys, tokens, guests and groups.
+
+A token is named by its pattern, such as `web-*`. The `record` is this computer's own list of what the user has signed,
+whereas the `ledger` also has the statements that the nodes hold.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,9 @@ class Targets(NamedTuple):
     def parse(cls, words: Sequence[str], inventory: Inventory, trusted: Inventory) -> Targets:
         """Sort the user's words into those that may stand for nodes and those that may stand for guests.
 
-        A group, such as `@phones`, stands for both the file's nodes and the guests that match its patterns. Raises
-        CommandError if the `inventory` has no such group.
+        A group, such as `@phones`, stands for both the file's nodes and the guests that match its patterns. Anyone who
+        can commit may have edited a group, so `reviewed_guests` takes the patterns from the `trusted` inventory
+        instead, which the user has reviewed. Raises CommandError if the `inventory` has no such group.
         """
         groups = dict.fromkeys(word for word in words if word.startswith("@"))
         names = [inventory.find_node(word) or word for word in words if word not in groups]  # as the file spells them
@@ -71,25 +76,34 @@ def is_key(word: str) -> bool:
 
 
 def look_up_device(word: str, record: OwnerRecord, inventory: Inventory) -> RecordedDevice:
-    """Look up a name, a key or a token's pattern in the user's own record of signatures, and in the mesh file."""
+    """Return the names of the device that a name, a key or a token's pattern stands for, without asking any node.
+
+    These include the names that it had before or after a rename. The result also says whether the device is identified:
+    it is a node in the file or a token, or its keys are all revoked already. Otherwise the caller warns that it may be
+    one of the file's nodes under a name that the record doesn't know.
+    """
     keys = {key for key, name in record.names.items() if word == key or word.lower() == name.lower()}
     keys |= list_other_keys(keys, record, inventory)
     aliases = {record.names[key] for key in keys if key in record.names}
     aliases.add(word)
 
-    listed_nodes = {node for node in inventory.nodes if matches(aliases, node)}
-    unlisted_names = {alias for alias in aliases if not is_key(alias) and not inventory.find_node(alias)}
+    # The file's nodes are taken as the file spells them, and a token's pattern may match several.
+    nodes_in_file = {node for node in inventory.nodes if matches(aliases, node)}
+    names_not_in_file = {alias for alias in aliases if not is_key(alias) and not inventory.find_node(alias)}
 
     is_revoked_already = bool(keys) and keys.issubset(record.revoked)
-    is_identified = bool(listed_nodes) or any(map(is_token, aliases)) or is_revoked_already
-    return RecordedDevice(listed_nodes | unlisted_names, is_identified)
+    is_identified = bool(nodes_in_file) or any(map(is_token, aliases)) or is_revoked_already
+    return RecordedDevice(nodes_in_file | names_not_in_file, is_identified)
 
 
 def list_other_keys(keys: Iterable[str], record: OwnerRecord, inventory: Inventory) -> set[str]:
     """Return the keys that the nodes with these `keys` were given before or after a change of name or address.
 
-    A hostile node keeps both keys of a rename, whichever it claims to have given up. But a revoked key doesn't lead to
-    the valid key of a node that the file lists, because its former name may be another's by now.
+    They have to be revoked too, because a hostile node can keep a key that it claims to have given up.
+
+    There is one exception. If one of the `keys` is revoked already, we leave out any related key that is still valid
+    and belongs to a node in the file. The name of the revoked key may have passed to another node, so the user may not
+    mean the renamed node at all.
     """
     other_keys = set()
     for key in keys:
@@ -106,13 +120,14 @@ def require_keys(word: str, ledger: Ledger, inventory: Inventory) -> Collection[
     """Return the keys that a name, a token's pattern or a key stands for. If there are none, raise CommandError with
     what the user may have meant.
 
-    Keys that seem revoked are included, because the nodes that were told may have kept it to themselves.
+    Keys that seem revoked are included, because the nodes that have got the revocation may not have passed it on.
     """
     if is_key(word):
         return [word]
     if keys := ledger.find_keys(word):
         return keys
 
+    # No key is known. The rest only chooses the most helpful error.
     if is_token(word):
         devices = [name for name in (*inventory.nodes, *inventory.guests) if matches([word], name)]
         fix = "see: wesher-owner invite --list"

@@ -1,7 +1,10 @@
 """Upgrade nodes one at a time. Each tries the release, and goes back by itself unless we confirm it
 (wesher/admin/installer/upgrade.py).
 
-The steps don't go through `wesher rpc`, because they must work between any two releases.
+A *step* is a subcommand of `wesher upgrade`, which we run on the node, and whose answer is a line that starts with
+"upgrade". Steps that wait answer with the *stage* of the trial: "busy" while it is under way, "ready" once it awaits
+our confirmation, and "done" or "failed" when it has ended. The steps don't go through `wesher rpc`, because they must
+work between any two releases.
 """
 
 from __future__ import annotations
@@ -68,12 +71,14 @@ def plan_upgrades(session: Session, release: Release, chosen: Collection[str]) -
     A node is set aside if its answer is invalid, or if it is `chosen` and needs a file that we lack. Raises
     CommandError if a trial stays open, because that node may restart at any moment, and spoil another's trial.
     """
-    is_settled = session.each("ending earlier changes", _end_open_trial)
-    busy = [name for name in is_settled if not is_settled[name]]
+    idle_by_node = session.each("ending earlier changes", _end_open_trial)
+    busy = [name for name, is_idle in idle_by_node.items() if not is_idle]
     if busy:
         raise CommandError(f"nothing was upgraded, because an earlier change is still open on {abbreviate_list(busy)}")
 
     def ask_for_plan(host: Host) -> UpgradePlan:
+        # The answer is "skip" if the node can't upgrade itself. Otherwise it is the ending of the file that the node
+        # needs, or "current" if it needs none, followed by "public" or "hidden", as in "amd64.run public".
         answer = _take_step(host, "plan", release.version)
         plan_match = _PLAN.fullmatch(answer.text)
         if plan_match is None:
@@ -90,25 +95,30 @@ def plan_upgrades(session: Session, release: Release, chosen: Collection[str]) -
 
 
 def _end_open_trial(host: Host) -> bool:
-    """Roll back any upgrade that an interrupted run has left on a node, and wait while it tries any other change, such
-    as a new name. Return whether the node is idle afterwards."""
+    """End whatever change a node is still trying, and return whether it is idle afterwards.
 
-    def is_settled() -> bool:
+    An upgrade that an interrupted run has left open is rolled back. For the trial of a new name or address, we only
+    wait.
+    """
+
+    def is_idle() -> bool:
         try:
+            # During the trial of a new name or address, the node answers Trying instead of its Identity.
             return isinstance(host.ask_for_any(GetIdentity(), (Identity, Trying)), Identity)
         except HostError:  # it can't have a trial, as in a container
             return True
 
-    with suppress(HostError):  # the plan reports it
-        if _take_step(host, "undo").text == "busy":  # an interrupted run has left it open
+    with suppress(HostError):  # `plan_upgrades` goes on to ask the node, and reports any failure then
+        if _take_step(host, "undo").text == "busy":  # an upgrade was open, and is still being rolled back
             _await_stage(host, "undo")
-    return retry(IDENTITY_TIMEOUT_S, is_settled)
+    return retry(IDENTITY_TIMEOUT_S, is_idle)
 
 
 def _take_step(host: Host, *words: str) -> Answer:
     """Run `wesher upgrade WORDS` on a node, and return its answer. Raises HostError if that fails."""
     done = host.run_ok(["wesher", "upgrade", *words], timeout_s=TEST_TIMEOUT_S)
-    answers = re.findall(r"(?m)^upgrade (.*)$", done.output.decode("latin-1"))  # after any greeting
+    # The login may print other lines first, such as a greeting, so take the last line that looks like an answer.
+    answers = re.findall(r"(?m)^upgrade (.*)$", done.output.decode("latin-1"))
     return Answer(answers[-1] if answers else "", done.error_lines)
 
 
@@ -164,10 +174,11 @@ class Upgrade:
             terminal.show(f"{name} runs wesher {self.release.version}")
 
     def _list_dependents(self, name: str) -> list[str]:
-        """Return the nodes whose tunnels could break if this one's upgrade goes wrong.
+        """Return the nodes whose tunnels could break if the upgrade of the node `name` goes wrong.
 
-        For a public node, those are the nodes behind NAT, which may use it as their relay. For this computer they are
-        all the others, because our logins may run through its tunnels.
+        If `name` is the computer that runs wesher-owner, that is every other node, because our logins may run through
+        its tunnels. If it is a public node, it is the nodes behind NAT, which may use it as their relay. Otherwise,
+        there are none.
         """
         if self.session.hosts[name].login.is_local:
             return [other for other in (*self.hidden, *self.public) if other != name]
@@ -269,5 +280,6 @@ class Upgrade:
             error.add_note(
                 "That has not brought the tunnels back, so the cause may lie elsewhere; see: wesher-owner status"
             )
+        # Report the tunnels that were lost during the trial, but only call a node possibly asleep if it is still gone.
         with reporting_losses(replace(losses, doubtful=remaining.doubtful)):
             raise error

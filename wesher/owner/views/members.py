@@ -87,7 +87,7 @@ def describe_members(
     # Show each fix once, after the names of all the members that need it.
     names_by_fix: dict[_Fix, list[Name]] = {}
     for state in fleet.members:
-        if state.is_failure:
+        if state.is_failure:  # it has drift or hasn't answered, and that isn't waived
             for fix in _list_fixes(fleet.file, state):
                 names_by_fix.setdefault(fix, []).append(state.member.name)
     for fix, names in names_by_fix.items():
@@ -113,7 +113,7 @@ def _summarise(file: MeshFile, label: str, states: Sequence[MemberState]) -> Spa
         if state.verdict is Verdict.WIDE_OPEN and not state.drift:
             notes.append("as in the file")
         notes += [text for setting, text in _DRIFT_NOTES.items() if setting in state.drift]
-        if state.is_doubtful and state.is_waived:
+        if state.is_doubtful and state.is_waived:  # doubtful: it has drift, or is online but hasn't answered
             notes.append("waived")
         verdict = f"{state.verdict} ({'; '.join(notes)})" if notes else state.verdict
         names_by_verdict.setdefault(verdict, []).append(state.member.name)
@@ -121,7 +121,7 @@ def _summarise(file: MeshFile, label: str, states: Sequence[MemberState]) -> Spa
     colour = Colour.WRONG if any(state.is_failure for state in states) else None
     is_token = label.endswith("*")
     if not is_token:
-        return Span(next(iter(names_by_verdict)), colour)
+        return Span(next(iter(names_by_verdict)), colour)  # one member, so one verdict
     counts = [f"{len(names)} {verdict}: {abbreviate_list(names, 3)}" for verdict, names in names_by_verdict.items()]
     return Span("; ".join(counts), colour)
 
@@ -205,7 +205,8 @@ def _list_fixes(file: MeshFile, state: MemberState) -> Iterator[_Fix]:
 
 def _list_rule_fixes(file: MeshFile, state: MemberState) -> Iterator[_Fix]:
     """Yield the fixes for a member whose rules, guests or accepted routes differ from the file."""
-    if "allow" not in state.drift:
+    # `allow` is the setting that holds the access rules.
+    if "allow" not in state.drift:  # only its guests, or the routes to them, differ
         aim = "to admit exactly the file's guests"
     elif not file.select(state.name).has("allow"):
         yield _Fix('the file says nothing about the rules there; add them, or write allow = "" if there should be none')
@@ -219,7 +220,8 @@ def _list_rule_fixes(file: MeshFile, state: MemberState) -> Iterator[_Fix]:
     yield _Fix(f"{aim}, run this there:", (f"sudo wesher set {' '.join(map(str, assignments))}",))
 
     if state.member.token:
-        # A variable holds a setting's whole value, so it needs no removals.
+        # A token's nodes are started from a template, so their replacements need the change too. Pods take settings
+        # from environment variables. Each of those holds a whole value, so the removals aren't needed.
         values = {setting: value for setting, operator, value in assignments if operator != "-="}
         yield _Fix(
             "for new instances, put the current mesh file into the user data. For pods, set this in wesher's "
@@ -238,21 +240,23 @@ def _list_assignments(file: MeshFile, state: MemberState) -> Iterator[_Assignmen
     settings = file.select(state.name)
     wanted = file.select_policy(state.name)
     yield _Assignment("allow", "=", settings.get_explicit("allow"))
-    if not wanted.guests:
+    if not wanted.guests:  # the file lets no guest reach this member, so remove any that it has
         if state.reported and state.reported.has_guests:
             yield _Assignment("guests", "=", "")
         return
 
     yield _Assignment("guests", "=", settings.get_explicit("guests"))
-    if not wanted.accepted:
+    if not wanted.accepted:  # the file has no `accept-routes` for it
         return
 
-    # The member's own routes only go if `wesher set` would refuse them next to the file's: a guests' network can't be
-    # both advertised and accepted, and accepted routes can't overlap.
+    # The member has to accept the file's routes. Its own routes stay, apart from two kinds that `wesher set` would then
+    # refuse. First, it can't advertise a subnet that overlaps a guests' network which it accepts.
     accepted_guest_nets = [route.network for route in wanted.accepted if route.network in wanted.guest_nets]
     for subnet in state.member.subnets:
         if any(subnet.overlaps(net) for net in accepted_guest_nets):
             yield _Assignment("routes", "-=", str(subnet))
+
+    # Second, the routes that it accepts can't overlap each other.
     present_routes = state.routes.accepted if state.routes else ()
     for route in present_routes:
         if route not in wanted.accepted and any(route.network.overlaps(other.network) for other in wanted.accepted):

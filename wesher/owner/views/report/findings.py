@@ -1,4 +1,8 @@
-"""The report's list of what needs attention. Each cause is one finding, however many nodes complain about it."""
+"""The report's list of what needs attention. Each cause is one finding, however many nodes complain about it.
+
+Besides the findings, each node has *notes*, which the page shows among its details. `mesh.fleet.endpoints` has an entry
+for each hub, so a node is a hub if its name is in there.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ from wesher.owner.views.status import NodeReport, find_subjects, report_members,
 _MAX_NOTE_CHARS: Final = 1000
 _MAX_QUOTES: Final = 2  # of one node among the findings; its details have the others
 
-_LOST: Final = "down: no other node sees it alive"
+_NOT_SEEN_ALIVE: Final = "down: no other node sees it alive"
 _CUT_SHORT: Final = "lists more members, guests or subnets than this page takes from one node; see: wesher-owner status"
 
 
@@ -91,10 +95,11 @@ def _list_unexpectedly_down(mesh: Mesh) -> set[str]:
     guests depend on it.
     """
     departed_names = set()
-    for check in mesh.fleet.members:
-        name = check.member.name.raw
-        has_guests = name in mesh.fleet.endpoints  # they depend on it
-        if not check.member.is_expected and not has_guests:
+    for state in mesh.fleet.members:
+        name = state.member.name.raw
+        has_departed = not state.member.is_expected  # it is neither in the mesh, nor going to come back by itself
+        is_hub = name in mesh.fleet.endpoints
+        if has_departed and not is_hub:
             departed_names.add(name)
     return {node.name for node in mesh.nodes.values() if node.is_down} - departed_names
 
@@ -143,8 +148,9 @@ def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
 
 
 def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
-    """Yield a note for each node and each way in which its guests differ from the file."""
+    """Yield a finding for each hub and each way in which its guests differ from the file."""
     all_reports = list_guest_reports(mesh.fleet, ["*"])
+    # `via` is a guest's hub, and `file` is the verdict on how it compares with the file, such as "added by hand".
     groups = group_by(all_reports, lambda report: (report.via, report.file))
     for (via, verdict), reports in groups.items():
         if verdict in ("matches", "unknown") or via not in mesh.nodes:
@@ -187,12 +193,13 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
 
 
 def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
-    """Yield the findings about the nodes that have no login."""
-    for check, report in zip(mesh.fleet.members, report_members(mesh.fleet), strict=True):
-        node = mesh.nodes[check.member.name.raw]
+    """Yield the findings about the nodes that have no login. `down_names` are the nodes whose absence is a problem,
+    which excludes a member that has simply left the mesh."""
+    for state, report in zip(mesh.fleet.members, report_members(mesh.fleet), strict=True):
+        node = mesh.nodes[state.member.name.raw]
         if node.name in down_names:
-            yield _report_down(mesh, node, _LOST)
-        elif check.silence is Silence.NO_ANSWER:
+            yield _report_down(mesh, node, _NOT_SEEN_ALIVE)
+        elif state.silence is Silence.NO_ANSWER:
             yield _make_finding([node], Severity.WARNING, "online, but does not say which rules it has")
 
         if not node.is_down:
@@ -202,7 +209,10 @@ def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
 
 
 def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterator[Finding]:
-    """Yield the findings about a node that has a login, and add what it has said to its notes."""
+    """Yield the findings about a node that has a login, and add what it has said to its notes.
+
+    `down_names` are the nodes that are down. They have findings of their own, so complaints about them are left out.
+    """
     node = mesh.nodes[report.name]
     if node.name not in mesh.fleet.health:
         yield _explain_missing_health(mesh, node, report)
@@ -210,6 +220,7 @@ def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterat
     yield from _quote_complaints(mesh, node, report, down_names)
 
     running = mesh.running[node.name]
+    # Deviations are the differences from the file that `apply` never fixes, such as another owner or address.
     deviations = find_deviations(mesh.inventory, node.name, running)
     for text in deviations.values():
         yield _make_finding([node], Severity.WARNING, text)
@@ -226,12 +237,12 @@ def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterat
 
 def _explain_missing_health(mesh: Mesh, node: Device, report: NodeReport) -> Finding:
     """Return why a node with a login hasn't reported its health. The errors of a failed login go into its notes."""
-    if node.is_down and node.name in mesh.fleet.facts:
+    if node.is_down and node.name in mesh.fleet.facts:  # the host has answered, so only its agent is down
         return _report_down(mesh, node, "down: wesher is not running")
 
     node.notes += [f"The login said: {_clean(text)}" for text in report.problems[: terminal.MAX_REMARKS]]
     if node.is_down:
-        return _report_down(mesh, node, _LOST)
+        return _report_down(mesh, node, _NOT_SEEN_ALIVE)
     return _report_no_answer(mesh, node)
 
 
@@ -240,13 +251,13 @@ def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: 
 
     A problem is left out if it is only about peers that are down or have broken tunnels, which other findings cover.
     """
-    subjects = find_subjects(mesh.fleet, report.name)
+    peers_by_problem = find_subjects(mesh.fleet, report.name)
     covered_names = down_names | {peer.name for peer in _list_broken(node)}
 
     quotes = []
     for text in dict.fromkeys((*report.problems, *report.warnings)):  # without repetitions
         node.notes.append(f"It reports: {_clean(text)}")
-        is_covered = text in subjects and subjects[text] <= covered_names
+        is_covered = text in peers_by_problem and peers_by_problem[text] <= covered_names
         if not is_covered:
             quotes.append(_make_finding([node], Severity.WARNING, _clean(text), is_quoted=True))
     return quotes[:_MAX_QUOTES]
