@@ -169,10 +169,10 @@ def compare_exits(
                 if entry.node != hub and str(entry.address) not in released:
                     old_entries.append(entry)
 
-        others = {name: info for name, info in node_infos.items() if name != hub}
+        other_nodes = {name: info for name, info in node_infos.items() if name != hub}
         present = fleet.facts[hub].exit_filter or ExitFilter()
-        wanted = _make_filter(file, NameIndex(guests), others, old_entries)
-        if only:
+        wanted = _make_filter(file, NameIndex(guests), other_nodes, old_entries)
+        if only:  # keep the present filter whole, and just add the entries of these nodes
             wanted = present.restrict(entry for entry in wanted.entries if entry.node in only)
         change = ExitChange(hub, sorted(guests), present, wanted)
         if change.list_changes():
@@ -196,7 +196,8 @@ def _collect_node_info(file: MeshFile, fleet: Fleet, chosen: Collection[str]) ->
     addresses_in_file = file.public_addresses
     node_infos = {}
     for name in dict.fromkeys((*file.inventory.nodes, *addresses_in_file)):
-        candidates = [*fleet.looked_up.get(name, ()), *map(str, addresses_in_file.get(name, ()))]
+        candidates = list(fleet.looked_up.get(name, ()))  # the addresses at which ssh and the guests reach it
+        candidates += map(str, addresses_in_file.get(name, ()))
         settings = file.select_written(name)  # the file's settings, unless the node can tell us its own
         policy = None
         if fleet.is_in_mesh(name):
@@ -211,7 +212,8 @@ def _collect_node_info(file: MeshFile, fleet: Fleet, chosen: Collection[str]) ->
         for text in candidates:
             with suppress(ValueError):  # an exit only carries IPv4
                 address = IPv4Address(text)
-                if not is_private(address) and not (net and address in net):
+                is_overlay_address = net is not None and address in net
+                if not is_private(address) and not is_overlay_address:
                     addresses.add(address)
         node_infos[name] = _NodeInfo(addresses, policy)
     return node_infos

@@ -66,7 +66,7 @@ class LockoutGuard:
         before = Policy.of(node.saved_settings)
         after = Policy.of(new)
         for path in self._list_paths(node, after):
-            source = self._name_source(node, path)
+            source = self._find_source_name(node, path)
             if not source:  # it comes from outside the mesh or from the node itself, so no access rule applies
                 continue
             if self._may_cut_off(source, path):
@@ -76,7 +76,7 @@ class LockoutGuard:
             loses_replies = before.advertises(path.source) and not after.advertises(path.source)
             if loses_replies:
                 return Lockout(source, path)
-            if self._may_carry(node, path) and not self._still_works(node, after, served, path):
+            if self._may_go_to_or_through(node, path) and not self._still_works(node, after, served, path):
                 return Lockout(source, path)
         return None
 
@@ -123,7 +123,6 @@ class LockoutGuard:
 
         This matters if our computer is a guest that reaches the internet, and so those addresses, through that exit.
         """
-        all_paths = self.fleet.login_paths
         reported = self.fleet.reported_paths.get(change.hub)
         endangered: dict[Address, Lockout] = {}
         for guest in self.fleet.facts[change.hub].guests:
@@ -133,15 +132,16 @@ class LockoutGuard:
             if not paths and reported and reported.source == guest.address:
                 # The exit node sees our login come from the guest, although our own address is another. So we are in a
                 # virtual machine on the guest, and all our logins leave through it.
-                paths = [path._replace(source=guest.address) for path in all_paths]
+                paths = [path._replace(source=guest.address) for path in self.fleet.login_paths]
 
             name = guest.name.raw
-            new_name = self._guest_names_in_file.get(guest.address, name)
+            new_name = self._guest_names_in_file.get(guest.address, name)  # the file may rename the guest
             for path in paths:
                 bypasses_exit = covers(guest.reach, path.target)  # the target is in the mesh, or in one of its subnets
                 if bypasses_exit or self._may_cut_off(name, path):
                     continue
                 is_open_now = change.present.is_open(name, path.target, path.port)
+                # While the rollout lasts, the filter is `narrowed` to what both the old and the new one let through.
                 is_open_meanwhile = change.narrowed.is_open(name, path.target, path.port)
                 is_open_afterwards = change.wanted.is_open(new_name, path.target, path.port)
                 if is_open_now and not (is_open_meanwhile and is_open_afterwards):
@@ -205,7 +205,7 @@ class LockoutGuard:
     def _is_overlay_address(self, address: Address) -> bool:
         return self._inventory.net is not None and address in self._inventory.net
 
-    def _name_source(self, node: Facts, path: LoginPath) -> str:
+    def _find_source_name(self, node: Facts, path: LoginPath) -> str:
         """Return the name of the node or guest that a login comes from, or its address if it is a node whose name we
         don't know.
 
@@ -219,10 +219,12 @@ class LockoutGuard:
         for guest in node.guests:
             if guest.address == path.source:
                 return guest.name.raw
+
+        # It may come from another hub's guest. Prefer the name under which the node admits that guest today.
         admitted_guests = Policy.of(node.saved_settings).guests_by_address
         return admitted_guests.get(path.source) or self._guest_names_in_file.get(path.source, "")
 
-    def _may_carry(self, node: Facts, path: LoginPath) -> bool:
+    def _may_go_to_or_through(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node itself, or may go through it into one of its subnets."""
         if self._ends_at_node(node, path):
             return True
@@ -258,7 +260,8 @@ class LockoutGuard:
         if not is_served_here and not self._is_overlay_address(path.source):
             old_gateways = before.list_gateways(path.source)
             new_gateways = after.list_gateways(path.source)
-            if old_gateways and not any(overlaps(new_gateways, gateway) for gateway in old_gateways):
+            keeps_a_gateway = any(overlaps(new_gateways, gateway) for gateway in old_gateways)
+            if old_gateways and not keeps_a_gateway:
                 return False
 
         is_from_unknown_node = self._is_overlay_address(path.source) and path.source not in self._node_names
@@ -290,7 +293,10 @@ class LockoutGuard:
 
 def _survives_hub_change(change: HubChange, guest: Guest, path: LoginPath) -> bool:
     """Return whether a login that comes from this guest goes on working at every step of the hub's `change`, without a
-    new configuration on the device."""
+    new configuration on the device.
+
+    The guest must keep its tunnel, its expiry, the hub's DNS server if ssh needs that, and a route to the target.
+    """
     if change.missing_key:  # the hub gets another guest-key than the one by which the device knows it
         return False
 

@@ -122,7 +122,9 @@ class Plan:
         """
         for node in self.nodes.values():
             without_guests = leave_out_guests(node.old, guests, addresses=())
-            if node.old.diff(node.new) != node.old.diff(without_guests):
+            planned_changes = node.old.diff(node.new)
+            permitted_changes = node.old.diff(without_guests)
+            if planned_changes != permitted_changes:
                 return False
         return not self.hubs and all(change.opens_nothing for change in self.exits.values())
 
@@ -148,7 +150,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     guard = LockoutGuard(fleet, scope.cut_off)
     lockouts: dict[str, list[Lockout]] = {}
     is_about_whole_file = not scope.edited_guests  # as opposed to a command that only edits some guests
-    findings = list(_check_assertions(fleet)) if is_about_whole_file else []
+    findings = list(_find_idle_assertions(fleet)) if is_about_whole_file else []
 
     # Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel.
     revoked_guests = []
@@ -159,21 +161,25 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
             findings.append(problem(f"{text}; update your copy of the file, or delete that section"))
     file = fleet.file.leave_out_guests(revoked_guests) if revoked_guests else fleet.file
 
-    # The guests that each node serves. `all_hubs` compares them for every node, and `hubs` keeps those that change.
-    all_hubs = {name: HubChange.of(file, node, fleet.now) for name, node in facts.items()}
+    # Compare the guests that each node serves with the file's. This covers every node, since any may be about to become
+    # a hub, or to stop being one. `hubs` then keeps only the nodes whose guests change.
+    guest_comparisons = {name: HubChange.of(file, node, fleet.now) for name, node in facts.items()}
     known_keys = {guest.public_key for guest in fleet.guest_history.known}
-    guest_changes = [line for hub in all_hubs.values() for line in hub.list_changes(known_keys)]
-    hubs = {line.node: all_hubs[line.node] for line in guest_changes}
+    guest_changes = [line for hub in guest_comparisons.values() for line in hub.list_changes(known_keys)]
+    hubs = {line.node: guest_comparisons[line.node] for line in guest_changes}
     spared = {}
     for name, hub in hubs.items():
         # A guest that carries one of our logins keeps its tunnel, and the login is reported as a lock-out.
         spared[name] = guard.list_endangered_guests(hub)
         lockouts[name] = list(spared[name].values())
-    findings += conflicts.check_guests(file, fleet, all_hubs.values(), hubs)
+    findings += conflicts.check_guests(file, fleet, guest_comparisons.values(), hubs)
+
+    # Of the hubs that lack their guest-key, the `recipients` will be sent it, and the others are left `waiting`.
     recipients, waiting = _plan_key_deliveries(fleet, hubs, scope)
 
-    # The settings. Each node is told which nodes may not relay. Some of `fleet.names` were reported by nodes, which may
-    # be hostile, so only well-formed names are passed on.
+    # Compare each node's settings with the file's, and prepare the request that has the node review them. It also says
+    # which nodes may not relay. Some of `fleet.names` come from nodes, which may be hostile, so only well-formed names
+    # are passed on.
     non_relays = tuple(Name(name) for name in fleet.names if NAME_PATTERN.fullmatch(name) and not file.may_relay(name))
     requests = {}
     nodes = {}
@@ -182,11 +188,11 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
         requests[name] = GetPlan(values=values, non_relays=non_relays, cut_off=tuple(scope.cut_off))
         if changes := list_changes(node.saved_settings, select_changes(file, node)):
             nodes[name] = NodeChange.of(node.saved_settings, changes)
-        lockout = guard.find_lockout(node, predict_settings(file, node), all_hubs[name].wanted.guests)
+        lockout = guard.find_lockout(node, predict_settings(file, node), guest_comparisons[name].wanted.guests)
         if lockout and not lockouts.get(name):
             lockouts[name] = [lockout]
 
-    # The exit nodes' filters, which limit what guests reach at the nodes' public addresses
+    # Compare the exit nodes' filters, which limit what guests reach at the nodes' public addresses.
     exits = {}
     if scope.new_nodes:
         # The command has just added nodes, and this plan only has the exits filter their public addresses. No mistake
@@ -195,7 +201,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     findings += list_exit_warnings(file, fleet)
     for change in compare_exits(file, fleet, chosen, scope.released, only=scope.new_nodes):
         endangered = guard.list_endangered_addresses(change)
-        exits[change.hub] = change.sparing(endangered)
+        exits[change.hub] = change.sparing(endangered)  # the addresses of our logins stay open while the rest closes
         if endangered:
             lockouts.setdefault(change.hub, []).extend(endangered.values())
             findings.append(problem(f"the exit of {change.hub} would cut off your own login"))
@@ -221,7 +227,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     )
 
 
-def _check_assertions(fleet: Fleet) -> Iterator[Finding]:
+def _find_idle_assertions(fleet: Fleet) -> Iterator[Finding]:
     """Yield a problem for each assertion in the file that matches no node.
 
     An assertion states what access must or must not exist. If it matches no node, as after a typo, it could never fail.
@@ -232,7 +238,8 @@ def _check_assertions(fleet: Fleet) -> Iterator[Finding]:
         revoked.update(str(member.name) for member in node.members if member.state == "revoked")
     former_guests = [guest.name.raw for guest in fleet.guest_history.known]
 
-    for mistake in fleet.file.list_idle_assertions([*fleet.names, *fleet.tokens, *sorted(revoked)], former_guests):
+    node_names = [*fleet.names, *fleet.tokens, *sorted(revoked)]
+    for mistake in fleet.file.list_idle_assertions(node_names, former_guests):
         yield Finding(Severity.PROBLEM, mistake, check=IDLE_ASSERTION)
 
 

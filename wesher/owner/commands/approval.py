@@ -45,7 +45,8 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         if inventory.find_node(name) is None:
             editor.set_value(name, "ssh", value=False)  # a node without a login
 
-    project.read_trusted(write_node)  # a file that can't be edited stops us before we sign
+    # Try the edit in memory, so that a file that can't be edited stops us before we sign.
+    project.read_trusted(edit=write_node)
 
     # Two addresses matter. The fingerprint covers the node's present one, which is derived from its name unless the
     # user has typed an address. The certificate gets the same one, unless the file assigns the node another.
@@ -53,8 +54,8 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
     net = require_net(inventory)
     present_address = address or derive(net, name.encode(), attempt=0)
     approved_address = address or inventory.addresses.get(name.lower(), present_address)
-    is_moving = approved_address != present_address
-    finds_address_itself = not is_moving or is_derived(net, name.encode(), approved_address)
+    file_assigns_other_address = approved_address != present_address
+    finds_address_itself = not file_assigns_other_address or is_derived(net, name.encode(), approved_address)
 
     with project.open_session() as session:
         facts = survey_mesh(session, inventory)
@@ -65,14 +66,15 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         # If another node has the address, suggest a command with a free one. If the file has assigned the address,
         # `signing.approve` reports the conflict instead.
         holder = signing.ledger.list_taken_addresses(name).get(approved_address)
-        if holder and not is_moving:
+        if holder and not file_assigns_other_address:
             proof_for_any_address = drop_address(fingerprint) if fingerprint else proof
             arguments = shlex.join([name, proof_for_any_address, str(signing.choose_address(name))])
             raise CommandError(f"{approved_address} belongs to {Name(holder)}; run: wesher-owner approve {arguments}")
         # `countersign` has the user sign even if another owner has approved this node already.
         signing.approve(name, public_key, gossip_key, approved_address, countersign=True)
 
-        preparations = _describe_preparations(file, name, None if finds_address_itself else approved_address)
+        address_to_set_by_hand = None if finds_address_itself else approved_address
+        preparations = _describe_preparations(file, name, address_to_set_by_hand)
         signed = signing.sign(*preparations, reach=describe_reach([name], file, facts), yes=yes)
         project.edit(write_node)
         signing.deliver(session, signed)

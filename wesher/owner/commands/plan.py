@@ -28,7 +28,7 @@ def show_plan(
     with project.open_session() as session:
         plan = None
         try:
-            # Any node may know of a guest's revocation.
+            # If the file has guests, log in to every node, since any of them may know of a guest's revocation.
             session.log_in(list_logins(file.inventory) if file.inventory.guests else selection.logins)
             plan = make_plan(
                 project, session, file, selection, selection.chosen, Scope(cut_off=cut_off), only_reads=True
@@ -42,14 +42,18 @@ def show_plan(
             terminal.say(*describe_members(fleet))
         else:
             terminal.show(*describe_plan(plan), *describe_members(fleet))
-        deviating = warn_of_deviations(plan, {name: fleet.facts[name] for name in plan.digests}, pending=plan.nodes)
+
+        # A *deviation* is a difference from the file that `apply` can't fix. Only the nodes that have reviewed their
+        # part of the plan are checked for those, and they are the keys of `digests`.
+        reviewers_facts = {name: fleet.facts[name] for name in plan.digests}
+        deviating = warn_of_deviations(plan, reviewers_facts, pending=plan.nodes)
 
         if plan.obstacles:
             raise CommandError(plan.obstacles[0].text)
-        session.require(selection.logins, "the plan is incomplete")
+        session.require(selection.logins, consequence="the plan is incomplete")
         if not words:  # the plan is for the whole mesh, so the file must not omit any node
             require_all_listed(fleet.running.values(), file.inventory)
-        require_in_force(fleet.members)
+        require_in_force(fleet.members)  # the members without a login must match the file too
         if plan.nodes or plan.hubs or plan.exits or deviating:
             raise ProblemFound
-        conclude(plan, project.path)
+        conclude(plan, project.path)  # tells the user that the nodes match the file

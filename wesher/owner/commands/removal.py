@@ -4,8 +4,9 @@
 stops wesher on them, and cleans up the mesh file and the other nodes' settings.
 
 `words` are the user's arguments: names, keys, tokens' patterns and groups. `cut_off` has the values of --cut-off, which
-name the devices that may be locked out even though the command's own logins come from them. A `Departure` runs
-`wesher leave` on the nodes that `remove` retires.
+name the devices that may be locked out even though the command's own logins come from them. `Targets` sorts the words
+into `node_words`, which may stand for nodes or tokens, and `guests`. A `Departure` runs `wesher leave` on the nodes
+that `remove` retires.
 """
 
 from __future__ import annotations
@@ -76,7 +77,9 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
                     f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to "
                     "it."
                 )
-        terminal.show(*recommend_new_key(inventory, revocation.revoked_nodes, "Whoever had root there"))
+
+        # A revoked hub still has its guest-key, so advise the user to replace that.
+        terminal.show(*recommend_new_key(inventory, revocation.revoked_nodes, holder="Whoever had root there"))
 
         revocation.require_complete()
         if revocation.guest_revocation.guests:
@@ -99,11 +102,11 @@ def _forget_revoked_guests(
 
     try:
         file = project.read_trusted()
-        # The file needs no further edit, so it is both the old and the new one, and only `admitting_nodes` are covered.
-        rollout = Rollout.prepare_edit(project, session, file, file, cut_off, admitting_nodes)
+        # The revocation has edited the file already. With no further edit, the rollout only covers the outdated nodes.
+        rollout = Rollout.prepare_edit(project, session, old=file, new=file, cut_off=cut_off, outdated=admitting_nodes)
         if rollout.obstacles or not rollout.plan.only_forgets(revoked.list_names()):
             return False
-        rollout.carry_out(opened=())
+        rollout.carry_out(opened=())  # no node may have its filtering turned off
     except (CommandError, OSError) as error:
         terminal.warn(f"the revocation is complete, but {error}")
         return False
@@ -122,12 +125,12 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     trusted = project.trust_file.read()
     targets = Targets.parse(words, inventory, trusted)
 
-    stranded = [name for name, entry in inventory.guests.items() if entry.via in targets.node_words]
-    if stranded:
-        targets = targets.with_guests(stranded)
+    guests_of_removed_hubs = [name for name, entry in inventory.guests.items() if entry.via in targets.node_words]
+    if guests_of_removed_hubs:
+        targets = targets.with_guests(guests_of_removed_hubs)
         terminal.say(
-            f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first move them to another node, as "
-            "described in docs/guides/phones.md#when-the-hub-is-gone in wesher's source."
+            f"A node's guests go with it. To keep {abbreviate_list(guests_of_removed_hubs)}, first move them to "
+            "another node, as described in docs/guides/phones.md#when-the-hub-is-gone in wesher's source."
         )
     guests = [name for name in inventory.guests if matches(targets.guests, name)]
     expected_file = _predict_file(project, targets.node_words, guests)
@@ -161,7 +164,7 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
             _drop_node(project, departure, name)
         try:
             if guests or revocation.guest_revocation.guests:
-                _tidy_up(revocation, file, expected_file, guests, yes=yes)
+                _tidy_up_after_guests(revocation, file, expected_file, guests, yes=yes)
         finally:  # a device that may still have access matters more than an error in tidying up
             revocation.require_complete()
         departure.require_stopped()
@@ -180,7 +183,8 @@ def _remove_without_owners(project: Project, departure: Departure, names: Sequen
         session.log_in(other_logins, any_will_do=True)
         return [name for name in session.working if name in other_logins]
 
-    warn_of_lost_subnets(read_gateways(project), {}, names, departure.inventory)
+    # We haven't asked the nodes that stay, so this warning only goes by the gateways in the file.
+    warn_of_lost_subnets(read_gateways(project), nodes={}, lost_nodes=names, inventory=departure.inventory)
     listed = abbreviate_list([Name(name) for name in names]) or "nothing"
     consent.require(f"Remove {listed} from the mesh?")
 
@@ -203,8 +207,8 @@ def _list_changed_groups(words: Sequence[str], inventory: Inventory, trusted: In
 
 
 def _predict_file(project: Project, nodes: Collection[str], guests: Collection[str]) -> MeshFile | None:
-    """Return the mesh file as it will be without these nodes and guests, so that `_tidy_up` can tell which changes the
-    user has agreed to. Return None if the edit fails, because that must not hold up a revocation."""
+    """Return the mesh file as it will be without these nodes and guests, so that we can tell later which changes the
+    user has agreed to. Nothing is written. Return None if the edit fails, which must not hold up a revocation."""
 
     def drop_devices(editor: Editor) -> None:
         editor.drop_guests(guests)
@@ -213,7 +217,7 @@ def _predict_file(project: Project, nodes: Collection[str], guests: Collection[s
         editor.drop_from_groups(guests)
 
     try:
-        return project.read_trusted(drop_devices)
+        return project.read_trusted(edit=drop_devices)
     except (CommandError, OSError):
         return None
 
@@ -225,7 +229,7 @@ def _drop_node(project: Project, departure: Departure, name: str) -> None:
     terminal.show(f"{Name(name)} is removed; {departure.describe(name)}")
 
 
-def _tidy_up(
+def _tidy_up_after_guests(
     revocation: Revocation, before: MeshFile, expected: MeshFile | None, guests: Collection[str], *, yes: bool
 ) -> None:
     """Take revoked guests out of the file's groups, and out of the settings of the nodes that admitted them.
@@ -253,7 +257,9 @@ def _tidy_up(
                 project.point_out_mentions(name)
 
         after = project.read_trusted()
-        rollout = Rollout.prepare_edit(project, revocation.session, before, after, revocation.cut_off, admitting_nodes)
+        rollout = Rollout.prepare_edit(
+            project, revocation.session, old=before, new=after, cut_off=revocation.cut_off, outdated=admitting_nodes
+        )
         is_agreed = expected is not None and rollout.plan.is_limited_to(before, expected)
         unfiltered_nodes = rollout.confirm(may_open=(), yes=yes, is_agreed=is_agreed)
         rollout.carry_out(unfiltered_nodes)

@@ -95,12 +95,13 @@ class GuestHistory:
     def find_missed_revocations(self, node: Facts, inventory: Inventory) -> RetireGuests:
         """Return the request that tells a node of the guests' revocations that it has missed.
 
-        Every node gets those that the user has made from this computer. A hub also gets those that other nodes report,
-        unless the key or address is still in the file.
+        Every node gets the keys that the user has revoked from this computer. A hub also gets some of the revocations
+        that other nodes report, but never of a key or an address that is still in the file. If the hub is new or
+        rebuilt, it gets all the others, up to a limit. Otherwise it only gets the keys of guests in its own record.
         """
         keys = set(self.own_keys)
         addresses: set[Address] = set()
-        if node.name.raw in inventory.guest_nets:
+        if node.name.raw in inventory.guest_nets:  # the file makes it a hub
             reported = self._select_revocations_for_hub(node, inventory)
             keys.update(reported.keys)
             addresses.update(reported.addresses)

@@ -113,7 +113,8 @@ class MemberState:
         settings = file.select(self.name).with_values({"routes": ",".join(map(str, self.member.subnets))})
         if self.reported is not None:
             settings = settings.with_values({"accept-routes": describe_value(_read_accepted(self.reported))})
-        if "allow" in self.drift:  # it is wide open, although the file has rules for it
+        # After the check above, a member whose rules differ can only be a wide open one.
+        if "allow" in self.drift:  # it has no rules, although the file has some for it
             settings = settings.with_values({"allow": ""})
         elif "guests" in self.drift:  # its rules are right, but it has no guests at all
             settings = settings.with_values({"guests": ""})
@@ -126,7 +127,7 @@ def list_members_without_login(
     """Return the members that we can't log in to, by name. One that is in the file, but that no node knows, has the
     state "absent"."""
     members = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
-    for member in census.list_others(nodes, logins):
+    for member in census.list_others(nodes, known=logins):
         members[member.name.raw] = member
     return members
 

@@ -217,7 +217,7 @@ class Project:
 
         existing = os.stat(path)
         is_root = os.geteuid() == 0
-        uid = existing.st_uid if is_root else -1
+        uid = existing.st_uid if is_root else -1  # -1 means that we don't set it
         gid = existing.st_gid if is_root or existing.st_gid in os.getgroups() else -1
         write_file(path, text.encode(), mode=existing.st_mode & 0o777, owner=(uid, gid))
 
@@ -292,7 +292,7 @@ class Selection:
     def parse(cls, inventory: Inventory, words: Sequence[str], waived: Sequence[str] = ()) -> Selection:
         """Return the selection for the NODES in `words`, or for all if there are none, and for --allow-drift."""
         patterns_by_word = {word: expand_word(inventory, word) for word in words or ["*"]}
-        all_logins = select_logins(inventory, ())
+        all_logins = select_logins(inventory, words=())  # raises if the file has no login at all
 
         chosen: dict[str, Login] = {}
         for patterns in patterns_by_word.values():

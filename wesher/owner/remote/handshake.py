@@ -93,7 +93,7 @@ def _await_response(channel: socket.socket, initiations: Sequence[_Initiation]) 
     while (remaining_s := deadline - time.monotonic()) > 0:
         channel.settimeout(remaining_s)
         try:
-            datagram = channel.recv(_RESPONSE.size + 1)
+            datagram = channel.recv(_RESPONSE.size + 1)  # the extra byte shows if a datagram is too long
         except TimeoutError:
             break
         if any(initiation.is_answered_by(datagram) for initiation in initiations):

@@ -121,7 +121,7 @@ class Watchlist:
 
         if suspect := self._find_on_same_machine(host):
             return Objection(f"it is on the host of {suspect.name}", can_be_overruled=False)
-        for hop in host.route:
+        for hop in host.route:  # the connection to the host itself, followed by those to its jump hosts
             if suspect := self._find_in_proxy(hop):
                 reason = (
                     f"the proxy for {hop.target.destination} may pass through the host of {suspect.name}, and only a "
@@ -229,7 +229,9 @@ class Watchlist:
         """Return what `ssh -G` says, or nothing if that fails, in which case no login works either."""
         if target not in self._configurations:
             try:
-                self._configurations[target] = Connection(target, "", {}).configuration
+                # This connection is never opened, so it needs neither a directory for its socket nor jump hosts.
+                connection = Connection(target, directory="", jump_hosts={})
+                self._configurations[target] = connection.configuration
             except (Unresponsive, CommandError):
                 self._configurations[target] = {}
         return self._configurations[target]

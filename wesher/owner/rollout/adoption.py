@@ -30,7 +30,10 @@ def check_adoptable(session: Session, nodes: Mapping[str, Running], hosts: Colle
     """Check that the `nodes` are one whole mesh, all of whose members are among the `hosts`, or raise CommandError.
 
     `hosts` are the names that the user has listed, and `nodes` those of them that run in a mesh. Go nodes needn't be
-    listed, but the user is asked whether to keep them. Return their names, or none if the mesh is adopted already.
+    listed, but the user is asked whether to keep them.
+
+    Return the names of the Go nodes. The list is empty if the mesh is adopted already, which means that every node has
+    an owner, and none has `unsigned=all`.
     """
     _check_nobody_is_left_out(nodes, hosts)
     is_adopted = all(node.owners and node.unsigned != "all" for node in nodes.values())

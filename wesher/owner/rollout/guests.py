@@ -106,7 +106,8 @@ class Hubs:
         # A former hub is one that the file gives no network for guests, and its heir is the node that takes over its
         # key. The key is only erased once we have seen it on the heir's interface.
         heirs = {name: hub.heir for name, hub in plan.hubs.items() if hub.heir and hub.wanted.net is None}
-        fresh_facts, _ = session.try_each(read_roots_facts, set(heirs.values()).intersection(session.working))
+        working_heirs = set(heirs.values()).intersection(session.working)
+        fresh_facts, _ = session.try_each(read_roots_facts, working_heirs)  # these facts don't need the agent
         erasures = {}
         for name, heir in heirs.items():
             key = plan.file.inventory.guest_nets[heir].key
@@ -117,12 +118,13 @@ class Hubs:
 
     def require_done(self, facts: Mapping[str, Facts]) -> None:
         """Check the hubs' fresh `facts`, and raise CommandError unless they serve what they were told to."""
-        self._session.require(self._plan.hubs, "the guests could not be checked")
+        self._session.require(self._plan.hubs, consequence="the guests could not be checked")
         if self.waiting:
             raise CommandError(f"the rest is applied, but {describe_waiting(self.waiting)[0]}")
 
         for name in self._plan.hubs:
-            if any(HubChange.of(self._plan.file, facts[name], clock.wall()).list_changes()):
+            remaining_change = HubChange.of(self._plan.file, facts[name], now=clock.wall())
+            if any(remaining_change.list_changes()):
                 raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
 
     def _serve(self, activity: str, requests: Mapping[str, ServeGuests]) -> Mapping[str, Done]:
@@ -135,7 +137,7 @@ class Hubs:
 
         names = [name for name in requests if name not in self.waiting]
         answers = self._session.each(activity, send, names)
-        self._session.require(names, "stopped")
+        self._session.require(names, consequence="stopped")
         return answers
 
 
@@ -145,6 +147,6 @@ def finish_exits(session: Session, exits: Mapping[str, ExitChange]) -> None:
     An earlier step has only closed ports in those filters, and this one opens the new ones. Raises CommandError if an
     exit node fails, or has failed before.
     """
-    session.require(exits, "stopped")
+    session.require(exits, consequence="stopped")
     send_step(session, steps.finish_exits(exits))
-    session.require(exits, "stopped")
+    session.require(exits, consequence="stopped")

@@ -42,7 +42,8 @@ def choose_range(
     """Return the range for a new token with this `prefix`.
 
     If the prefix has `valid` tokens already, the new one shares their range. Otherwise it gets the range that the owner
-    has named (`wanted`), or else a free one.
+    has named (`wanted`), or else a free one. The `revoked` tokens and the `used` networks only affect which free range
+    is chosen.
 
     Raises CommandError if the range is unusable or conflicts with a `valid` token, or if `net` is full.
     """
@@ -133,13 +134,14 @@ def _list_candidates(net: Network, prefix: str) -> Iterator[Network]:
     Where the list starts depends on a hash of the `prefix`, so that two owners who don't know of each other's tokens
     are unlikely to pick the same range.
     """
+    # The net has 2**net_bits addresses, and each range has 2**range_bits.
     net_bits = net.max_prefixlen - net.prefixlen
-    # A sixteenth of the net, but at least 32 addresses, unless that would be more than a quarter.
-    host_bits = min(max(net_bits - 4, 5), net_bits - 2, MAX_HOST_BITS)
-    range_count = 1 << (net_bits - host_bits)
+    range_bits = max(net_bits - 4, 5)  # a sixteenth of the net, but at least 32 addresses
+    range_bits = min(range_bits, net_bits - 2, MAX_HOST_BITS)  # at most a quarter of the net, and a fixed maximum
+    range_count = 1 << (net_bits - range_bits)
 
     prefix_hash = int.from_bytes(sha256(prefix.lower().encode("ascii")).digest())
     for step in range(min(range_count, _MAX_CANDIDATES)):
         index = (prefix_hash + step) % range_count
-        start = net.network_address + (index << host_bits)
-        yield ip_network((start.packed, net.max_prefixlen - host_bits))
+        start = net.network_address + (index << range_bits)
+        yield ip_network((start.packed, net.max_prefixlen - range_bits))

@@ -35,6 +35,8 @@ def make_plan(
     """Return the plan for the `chosen` nodes, to which the session has logged in, once each has reviewed its part, and
     show the plan's warnings.
 
+    The `selection` says which nodes and members to survey, and the `scope` holds the command's other requests.
+
     A node that objects is set aside in the session. With `only_reads`, the nodes give shorter answers, which suffice to
     show the plan but not to carry it out. Raises CommandError if an assertion in the file matches no node.
     """

@@ -94,14 +94,15 @@ def describe_reach(
 
 def _make_table(destinations: Sequence[Destination], newcomers: Sequence[str], file: MeshFile) -> terminal.Table:
     """Return the newcomers' rights. Destinations that grant the same right for the same reason share a row."""
-    labels_by_line: dict[tuple[str, str], list[str]] = {}
+    labels_by_right: dict[tuple[str, str], list[str]] = {}  # the destinations, by the cells EFFECT and REASON
     for destination in destinations:
-        for line in _describe_rights(destination, newcomers, file):
-            labels_by_line.setdefault(line, []).append(destination.label)
+        for effect, reason in _describe_rights(destination, newcomers, file):
+            labels_by_right.setdefault((effect, reason), []).append(destination.label)
 
+    # A row has room for as many names as the file has nodes, and for a limited number beyond those.
     max_names = len(file.inventory.nodes) + _MAX_UNLISTED_NAMES
     rows = []
-    for (effect, reason), labels in labels_by_line.items():
+    for (effect, reason), labels in labels_by_right.items():
         rows.append((abbreviate_list(labels, max_names), effect, reason))
     return terminal.Table(("NODES", "EFFECT", "REASON"), rows)
 
@@ -169,9 +170,9 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
         in_force = in_file
         upcoming = in_file
     else:
-        in_force = _read_rights(facts.settings_in_force, (), inventory)
-        after_restart = _read_rights(facts.saved_settings, (), inventory)
-        after_apply = _read_rights(predict_settings(file, facts), (), inventory)
+        in_force = _read_rights(facts.settings_in_force, advertised=(), inventory=inventory)
+        after_restart = _read_rights(facts.saved_settings, advertised=(), inventory=inventory)
+        after_apply = _read_rights(predict_settings(file, facts), advertised=(), inventory=inventory)
         upcoming = after_restart | after_apply
 
     all_rights = in_force | upcoming

@@ -131,7 +131,10 @@ class Matrix:
         return _group_by_ports(cells, without)
 
     def list_closed(self, column: Group, without: Device | None = None) -> list[Group]:
-        """Return the rows of the nodes on which no port is open to this column, `without` one device."""
+        """Return the rows of the nodes on which no port is open to this column. Subnets' rows are not included.
+
+        The device `without` is taken out of its row, so that a device's details don't list the device itself.
+        """
         closed_rows = []
         for row in self.rows:
             if row.subnet is None and self.get_ports(row, column) == ():
@@ -182,16 +185,18 @@ class Matrix:
 
         Rights may differ within a subnet, so each part of it that has its own rights gets a further row.
         """
+        # For the node's own row, the policy is asked about None, which means the node itself. The exception is a node
+        # whose address lies in a subnet that it advertises: that subnet's rules then apply too, so we ask by address.
+        destination = locate(node, policy)
         own_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
-        destination = locate(node, policy)  # None, unless the node's address lies in a subnet that it advertises
         yield _Row(subnet=None, cells=self._compute_cells(node.name, policy, destination, own_network))
 
         # A part has its own rights if a rule names it, or if a hub forwards some guests' packets to just that part.
-        networks = [grant.target.destination for grant in policy.grants if grant.target.destination]
+        possible_parts = [grant.target.destination for grant in policy.grants if grant.target.destination]
         for reach in self._guests_by_reach:
-            networks += reach
+            possible_parts += reach
         for subnet in device.subnets:
-            parts = [network for network in networks if contains(subnet, network)]
+            parts = [network for network in possible_parts if contains(subnet, network)]
             for part in dict.fromkeys((subnet, *parts)):
                 cells = list(self._compute_cells(node.name, policy, destination=part, network=part))
                 # Whatever the rules open, a node can't use it without a route through this gateway.
