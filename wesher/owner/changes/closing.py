@@ -40,12 +40,12 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
     # If one of our logins comes from a guest that `wanted` drops, keep that guest, or we would lock ourselves out.
     # The node then `stays_open`, because it still allows more than is wanted.
     wanted_with_our_guests = guard.keep_guests(node, wanted)
-    changes = narrow(present, wanted_with_our_guests)
-    narrowed = present | changes
+    closing_values = narrow(present, wanted_with_our_guests)
+    narrowed = present | closing_values  # the node's settings afterwards
     return Closure(
-        change=NodeChange.of(present, list_changes(present, changes)),
+        change=NodeChange.of(present, list_changes(present, closing_values)),
         stays_open=leaves_open(narrowed, wanted) or wanted_with_our_guests != wanted,
-        lockout=guard.find_lockout(node, narrowed, node.guests) if changes else None,
+        lockout=guard.find_lockout(node, new=narrowed, served=node.guests) if closing_values else None,
     )
 
 

@@ -32,6 +32,7 @@ def check_guests(
     for hub in sorted({entry.via for entry in file.inventory.guests.values()}.difference(fleet.own.logins)):
         yield warning(f"you have no login for {hub}, so its guests were neither checked nor changed")
 
+    # A guest's name can clash with that of any member that is in the mesh, or may come back by itself.
     node_names = {name.lower() for name, member in fleet.seen.items() if member.is_expected}
     yield from map(problem, _list_taken_identities(file, fleet, node_names))
     yield from map(problem, list_key_conflicts(file.inventory, fleet.facts, fleet.guest_history))
@@ -55,7 +56,8 @@ def check_guests(
     yield from (problem(change.expiry_problem) for change in chosen if change.expiry_problem)
 
     for name, change in changing.items():
-        if change.wanted.net is not None and change.facts.missing_guest_programs:
+        is_hub_in_file = change.wanted.net is not None
+        if is_hub_in_file and change.facts.missing_guest_programs:
             yield _quote(name, change.facts.missing_guest_programs)
             yield problem(f"{name} cannot serve guests yet; install what it lacks, and try again")
 
@@ -70,7 +72,8 @@ def _list_taken_identities(file: MeshFile, fleet: Fleet, node_names: Collection[
     An address is never reused, because a node that is offline would still give it the rights of its former holder.
 
     If a hub is serving a guest at the address, and either its name or its key is the same as in the file, we take it to
-    be the same guest. So a guest can get a new name or a new key, but not both at once.
+    be the same guest. So a guest can get a new name or a new key, but not both at once. If the address isn't being
+    served, we look in the history for a guest that has had it under another key.
     """
     # `fleet.guests` are the guests that the hubs serve now. It is reversed so that the first one at an address wins.
     served_by_address = {(hub, guest.address): guest for hub, guest in reversed(fleet.guests)}
@@ -128,10 +131,10 @@ def _list_inherited_rights(
 def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
     """Yield an error for each hub that would use a guest-key that it must not: one that `guest new-key` has replaced,
     or one that the file gives to another hub."""
-    for hub, served in inventory.guest_nets.items():
+    for hub, guest_net in inventory.guest_nets.items():
         if error := find_retired_key(inventory, hub, facts, history):
             yield error
-        if served.key is None and hub in facts:  # the file names no guest-key, so the hub keeps its present one
+        if guest_net.key is None and hub in facts:  # the file names no guest-key, so the hub keeps its present one
             other_hub = find_heir(inventory, facts[hub])  # the hub to which the file gives that key
             if other_hub:
                 yield f"{hub} would go on using the guest-key of {other_hub}; run: wesher-owner guest new-key {hub}"
@@ -140,11 +143,11 @@ def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history
 def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts], history: GuestHistory) -> str:
     """Return an error if the hub `node` would serve its guests with a key that `guest new-key` has replaced, or else
     "". Such a key may have been stolen."""
-    served = inventory.guest_nets.get(node)
-    if served is None:
+    guest_net = inventory.guest_nets.get(node)
+    if guest_net is None:
         return ""
 
-    key = served.key
+    key = guest_net.key
     interface = facts[node].guest_interface if node in facts else None
     if not key and interface is not None:  # the file names no guest-key, so the node keeps its present one
         key = interface.public_key
@@ -185,8 +188,11 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
                 f"the file, from: wesher-owner run {node} set"
             )
 
-        for hub, served in file.inventory.guest_nets.items():
-            is_new_route = served.net in wanted_routes and served.net not in present_routes
-            overlapped = [network for network in facts.networks if served.net.overlaps(network)]
+        for hub, guest_net in file.inventory.guest_nets.items():
+            is_new_route = guest_net.net in wanted_routes and guest_net.net not in present_routes
+            overlapped = [network for network in facts.networks if guest_net.net.overlaps(network)]
             if is_new_route and overlapped:
-                yield f"the guest-net of {hub}, {served.net}, overlaps {overlapped[0]}, where {node} is; choose another"
+                yield (
+                    f"the guest-net of {hub}, {guest_net.net}, overlaps {overlapped[0]}, where {node} is; "
+                    "choose another"
+                )

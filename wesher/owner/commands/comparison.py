@@ -27,6 +27,8 @@ def compare_files(project: Project, old_path: str, *, as_json: bool) -> None:
         raise CommandError(mistake)
     if refusal := next(list_refusals(new), None):
         raise CommandError(f"{project.path}: {refusal}")
+
+    # Warn of sections and names that match nothing. As no node is asked, we know no names beyond those in the file.
     likely_mistakes = [*new.list_doubts(names=()), *describe_missing_routes(new)]
     for warning in dict.fromkeys(likely_mistakes):
         terminal.warn(warning)
@@ -35,7 +37,7 @@ def compare_files(project: Project, old_path: str, *, as_json: bool) -> None:
     names = list(new.inventory.nodes)
     node_changes = compare_nodes(old, new)
     differences = [*view.compare_resets(old, new), *view.compare_guest_routes(old, new), *view.compare_public(old, new)]
-    # The inventory's logins, owners, guests and groups come later, since details such as a guest's key matter less.
+    # Changed logins, owners, guests and groups go lower in the table, as details such as a guest's key matter less.
     for row in (*list_untrusted(old.inventory, new.inventory), *list_regrouped(old.inventory, new.inventory)):
         differences.append(view.Difference(*row))
     differences += view.compare_addresses(old, new)

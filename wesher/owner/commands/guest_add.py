@@ -203,9 +203,9 @@ class _Addition:
         Raises CommandError if the user declines or a node fails, or ProblemFound if the endpoint is dead.
         """
         rollout = Rollout.prepare_edit(self.project, self.session, before, self.file)
-        opened_nodes = rollout.confirm(self.new.may_open, yes=yes)
+        nodes_losing_filtering = rollout.confirm(may_open=self.new.may_open, yes=yes)
         with noting(f"{self.new.name} is not in {self.project.path} yet. Run the same command again."):
-            rollout.carry_out(opened_nodes)
+            rollout.carry_out(nodes_losing_filtering)
             self.session.require([self.hub], "stopped")
         terminal.show_remarks()
         rollout.show_members(on_stderr=True)  # standard output is for the configuration
@@ -238,9 +238,9 @@ class _Addition:
             )
 
         # Refuse what `apply` would. If the hub merely lacks programs, there is still time to install them.
-        if reporter := fleet.guest_history.find_witness(self._entry):
+        if source_of_revocation := fleet.guest_history.find_witness(self._entry):
             raise CommandError(
-                f"according to {reporter}, this key was revoked for good; have the device make a new one"
+                f"according to {source_of_revocation}, this key was revoked for good; have the device make a new one"
             )
         key_conflict = next(list_key_conflicts(inventory, fleet.facts, fleet.guest_history), "")
         if error := key_conflict or find_expiry_problem(inventory, hub_facts):
@@ -287,15 +287,21 @@ class _Addition:
         self._save(key_for_file, configuration)
 
         # The copy comes last, so that trouble with the owner's passphrase can't cost the device its configuration.
-        keys.keep_copies(self.project.trust_file.read(), facts)
+        trusted_inventory = self.project.trust_file.read()
+        keys.keep_copies(trusted_inventory, facts)
         is_owner = keys.copies is not None
-        if not is_owner and key_for_file and keys.is_held(key_for_file):
+        has_private_key_in_memory = key_for_file and keys.is_held(key_for_file)
+        if has_private_key_in_memory and not is_owner:
             terminal.warn(
                 f"only an owner can keep a copy of the guest-key of {self.hub}; have one run: wesher-owner apply"
             )
 
     def _save(self, hub_key: bytes | None, configuration: str) -> None:
-        """Write the file, hand out any `configuration`, and tell the user how to set up the device."""
+        """Write the guest into the mesh file, hand out its `configuration`, and tell the user how to set up the device.
+
+        `hub_key` is the public guest-key to put into the file, if any. The `configuration` is "" if the hub has no key
+        yet.
+        """
         new = self.new
         guest_net = self._guest_net._replace(key=hub_key)
         with uninterrupted():  # Ctrl-C must not come between the file and the configuration
@@ -350,21 +356,21 @@ def _choose_hub(inventory: Inventory, new: NewGuest) -> str:
     else:
         raise CommandError("choose a public node to serve the guest, and pass it to --via")
 
-    via, *further_matches = select_logins(inventory, [word])  # the word may be a pattern or a group
-    if further_matches or inventory.logins[via].wrapper:  # only a login into a container has a wrapper
+    hub, *further_matches = select_logins(inventory, [word])  # the word may be a pattern or a group
+    if further_matches or inventory.logins[hub].wrapper:  # only a login into a container has a wrapper
         raise CommandError("--via must be a single node that does not run in containers")
 
-    guest_net = inventory.guest_nets.get(via)
+    guest_net = inventory.guest_nets.get(hub)
     if guest_net is None:
-        return via
+        return hub
     has_other_net = new.net and new.net != guest_net.net
     has_other_endpoint = new.endpoint and new.endpoint != guest_net.endpoint
     if has_other_net or has_other_endpoint:
         raise CommandError(
-            f"all guests of {via} have {guest_net.net} at {guest_net.endpoint}; leave out --net and --endpoint, or "
+            f"all guests of {hub} have {guest_net.net} at {guest_net.endpoint}; leave out --net and --endpoint, or "
             "change the file"
         )
-    return via
+    return hub
 
 
 def _check_output(project: Project, new: NewGuest) -> None:

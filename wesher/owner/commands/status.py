@@ -22,6 +22,8 @@ def show_status(project: Project, words: Sequence[str], waived: Sequence[str], *
     selection = Selection.parse(file.inventory, words, waived)
     fleet = survey_health(project, file, selection)
 
+    # Mark a node as merely "affected" if other nodes cause all its problems. Then add the members without a login, and
+    # note on each hub whether its guests are cut off.
     reports = [view.blame_causes(fleet, report) for report in view.report_nodes(fleet)]
     reports = [view.add_guest_problems(fleet, report) for report in (*reports, *view.report_members(fleet))]
     guests = list_guest_reports(fleet, selection.patterns)
@@ -37,6 +39,6 @@ def show_status(project: Project, words: Sequence[str], waived: Sequence[str], *
     has_problem = any(report.problems for report in reports) or fleet.has_dead_endpoint
     has_drift = any(report.login and report.drift for report in reports)
     has_failing_member = any(state.is_failure for state in fleet.members)
-    has_revoked_guest = any(guest.file == "revoked" for guest in guests)
+    has_revoked_guest = any(guest.file == "revoked" for guest in guests)  # `file` says how it compares with the file
     if has_problem or has_drift or has_failing_member or has_revoked_guest:
         raise ProblemFound

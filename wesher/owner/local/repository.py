@@ -22,14 +22,14 @@ def is_in_repository(path: str, mesh_file: str) -> bool:
     That is so if `path`, or any symbolic link on the way to it, is in a git work tree that holds the mesh file or a
     link to that. Neither file has to exist.
     """
-    # Inodes are compared, because a Mac ignores the case of names.
+    # `identify_file` compares directories by inode instead of by path, because a Mac ignores the case of names.
     work_trees = set()
-    for holder in _list_holders(mesh_file):
-        for tree in _list_work_trees(holder):
+    for deciding_directory in _list_deciding_directories(mesh_file):
+        for tree in _list_work_trees(deciding_directory):
             work_trees.add(identify_file(str(tree)))
 
-    for holder in _list_holders(path):
-        for directory in (holder, *holder.parents):
+    for deciding_directory in _list_deciding_directories(path):
+        for directory in (deciding_directory, *deciding_directory.parents):
             if identify_file(str(directory)) in work_trees:
                 return True
     return False
@@ -37,11 +37,11 @@ def is_in_repository(path: str, mesh_file: str) -> bool:
 
 def is_linked_in_repository(path: str) -> bool:
     """Return whether `path` leads through a symbolic link in any git work tree."""
-    *link_holders, _ = _list_holders(path)
+    *link_holders, _ = _list_deciding_directories(path)
     return any(any(_list_work_trees(holder)) for holder in link_holders)
 
 
-def _list_holders(path: str) -> Iterator[Path]:
+def _list_deciding_directories(path: str) -> Iterator[Path]:
     """Resolve `path` step by step. Yield the directory that holds each symbolic link on the way, and finally the one
     that holds the file itself.
 

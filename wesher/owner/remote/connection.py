@@ -244,9 +244,10 @@ class Connection:
         return done
 
     def open(self, *, may_ask: bool) -> Outcome | None:
-        """Log in, unless the connection is open already. Return the outcome of a failed login, if there is one.
+        """Log in, unless the connection is open already. Return None on success, or else the failed login's outcome.
 
-        No command is run, because a jump host may forbid that.
+        No command is run, because a jump host may forbid that. For a jump host, we `borrow` the user's own master
+        connection if we can, which saves the login.
         """
         self._require_consent()
         with self._lock:

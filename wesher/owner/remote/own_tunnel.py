@@ -19,8 +19,8 @@ _ON_THE_INTERNET: Final = IPv4Address("198.51.100.1")
 def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> str:
     """Return the cause and the fix if this computer's own tunnel may have broken the login to `host`, or else "".
 
-    This computer may be a guest with its exit switched on, so that its internet traffic goes through the node `via`
-    that serves it. Its DNS queries may then fail too: `is_resolved` says whether ssh could look up the host's name.
+    This computer may be a guest with its exit switched on, so that its internet traffic goes through its hub. Its DNS
+    queries may then fail too, so we only look up an address if ssh was able to (`is_resolved`).
     """
     guest = _find_own_guest(inventory, _ON_THE_INTERNET)
     if guest is None:  # no exit is switched on
@@ -29,7 +29,7 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
         return ""
 
     first_hop = host.route[-1].configuration.get("hostname", "")  # the jump host nearest to us, or else the host
-    via = inventory.guests[guest].via
+    hub = inventory.guests[guest].via
 
     # With the first hop's address, we may be able to rule the exit out, or to blame it for certain.
     addresses = paths.look_up(first_hop) if is_resolved else ()
@@ -40,16 +40,17 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
         if is_overlay_address or _find_own_guest(inventory, address) != guest:  # the login doesn't take the exit
             return ""
 
-        is_direct_login_to_via = host.name == via and not host.proxy
-        if is_direct_login_to_via or inventory.guest_nets[via].endpoint.host in (first_hop, str(address)):
+        # The exit is certainly to blame if the first hop is the hub itself, where it leads to no ssh port.
+        is_direct_login_to_hub = host.name == hub and not host.proxy
+        if is_direct_login_to_hub or inventory.guest_nets[hub].endpoint.host in (first_hop, str(address)):
             return (
                 f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
-                f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
+                f"ports 80 and 443 of {hub} itself; switch the tunnel off, and run this command again"
             )
 
     # The exit is only a possible cause.
     return (
-        f"your own tunnel may be in the way, because this computer sends its traffic through {via}, as the guest "
+        f"your own tunnel may be in the way, because this computer sends its traffic through {hub}, as the guest "
         f"{guest}; switch the tunnel off, and try again once this works: ssh {host.login.destination}"
     )
 

@@ -60,7 +60,8 @@ class Closing:
             self._give_up(name, refusal)
 
     def carry_out(self) -> list[str]:
-        """Make the planned changes, and return the nodes that have closed something."""
+        """Make the planned changes, and return the nodes on which they are now in force. A node that fails, or that
+        still needs a restart, is added to `still_open_nodes`."""
         activity = "taking access away"
         terminal.announce(list(self.changes), activity)
 
@@ -94,7 +95,8 @@ class Closing:
         Its settings are read afresh, because older ones could reopen what a colleague has just closed.
         """
         node = read_roots_facts(host)
-        changes = {change.option.env_var: change.new for change in self._plan_node(node).change.changes}
+        closure = self._plan_node(node)
+        changes = {change.option.env_var: change.new for change in closure.change.changes}
 
         # A request stands for all that the mesh file has for the node, so it must also repeat the settings that the
         # node has from the file already, and that aren't changing.

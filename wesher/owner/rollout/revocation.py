@@ -107,7 +107,8 @@ class Revocation:
             session.avoid(list_suspects(inventory, record, target_names, self.targets.guests))
         self.facts = self._survey()
 
-        # Choose the guests. This computer may be one of them, and revoking it would cut off our own logins.
+        # Choose the guests. This computer may be one of them, and revoking it would cut off our own logins. Such a
+        # guest is either spared here, or left for `protect_logins` below.
         guests = self._choose_guests()
         paths = session.observe_paths()
         own_addresses = {path.source for path in paths.values()}
@@ -117,9 +118,12 @@ class Revocation:
         leaving_guests = [served for served in guests if served not in self.spared_guests]
         self.guest_revocation = GuestRevocation(self.project, session, inventory, self.facts, leaving_guests)
 
-        self._choose_keys(guests)
+        # Choose the keys of the nodes and tokens.
+        self.node_words, self.signing = self._find_node_words(guests)
         if not self.node_words and not guests:
             raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
+        if self.signing is not None:
+            self.keys = self._add_revocations(self.signing, has_guests=bool(guests))
         self._warn_of_omissions()
 
         # Work out what becomes unreachable, and stop if one of our logins depends on it, unless --cut-off allows that.
@@ -182,6 +186,8 @@ class Revocation:
             for name, host in session.hosts.items()
             if host.is_logged_in and not self._is_login_from_its_guest(host)
         ]
+
+        # With `any_will_do`, a wrong sudo password only sets its node aside, and doesn't stop the revocation.
         logins = self.inventory.logins
         session.log_in({name: logins[name] for name in self.staying_nodes}, any_will_do=True)
         facts = read_nodes(self.staying_nodes)
@@ -194,7 +200,8 @@ class Revocation:
             signer = self.project.key.read_public().key
             if not any(signer in node.owners for node in census.list_running(facts).values()):
                 needed_nodes = list(self.inventory.nodes)
-        facts |= read_nodes(session.ask_for_left_out(needed_nodes, any_will_do=True))
+        newly_logged_in = session.ask_for_left_out(needed_nodes, any_will_do=True)
+        facts |= read_nodes(newly_logged_in)
 
         removed_facts, _ = session.try_each(read_roots_facts, removed_nodes)
         return removed_facts | facts
@@ -207,8 +214,9 @@ class Revocation:
     def _choose_guests(self) -> list[ServedGuest]:
         """Return the guests that the targets stand for.
 
-        Somebody may have edited a group so that it matches a guest that the nodes serve, and the file doesn't list.
-        Comparing files can't reveal that, so such a guest is left out unless the user agrees now.
+        Anyone who can commit may have edited a group so that it matches a guest that a hub serves, but that the file
+        doesn't list. The user can't have seen that guest when reviewing the file. So unless they have named it, or the
+        group that they last reviewed matches it too (`reviewed_guests`), it is only included if they agree now.
         """
         targets = self.targets
         guests = find_guests(self.inventory, self.facts, targets.guests)
@@ -240,11 +248,11 @@ class Revocation:
         may_be_cut_off = served.guest.name.raw in self.cut_off or str(served.guest.address) in self.cut_off
         return is_added_by_hand and not may_be_cut_off
 
-    def _choose_keys(self, guests: Sequence[ServedGuest]) -> None:
-        """Find out which targets are nodes, keys or tokens, and start a batch of signatures that revokes their keys.
+    def _find_node_words(self, guests: Sequence[ServedGuest]) -> tuple[list[str], Signing | None]:
+        """Return the targets that don't just name one of the `guests`, and so must be nodes, keys or tokens, along with
+        an empty batch of signatures for revoking them. If there are no such targets, the batch is None.
 
-        The results go into `node_words`, `signing` and `keys`, which stay empty if every target is one of the `guests`.
-        Raises CommandError for a word that stands for nothing, because a typo must change nothing.
+        Raises CommandError if there are some, and the user isn't an owner.
         """
         owner_key = self.project.key
         guest_names = {served.guest.name.raw.lower() for served in guests}
@@ -256,32 +264,39 @@ class Revocation:
         is_owner = owner_key.exists and owner_key.read_public().key in self.inventory.owner_keys
         are_all_guests = len(guest_words) == len(words)
         if not words or (are_all_guests and not is_owner):
-            return
+            return [], None
         signing = Signing.open(owner_key, self.inventory, census.list_running(self.facts))
-        ledger = signing.ledger
-        self.node_words = [word for word in words if word not in guest_words or ledger.find_keys(word)]
-        if not self.node_words:
-            return
-        self.signing = signing
+        node_words = [word for word in words if word not in guest_words or signing.ledger.find_keys(word)]
+        if not node_words:
+            return [], None
+        return node_words, signing
 
+    def _add_revocations(self, signing: Signing, *, has_guests: bool) -> list[str]:
+        """Add a revocation to the `signing` batch for each key that `node_words` stand for, and return those keys.
+
+        Raises CommandError for a word that stands for nothing, because a typo must change nothing. If no node answers,
+        that is an error too, but if the command `has_guests` to revoke, we return no keys and leave it to `sign`.
+        """
         if not signing.nodes:  # no node answers
-            if guests:  # they can still be cut off, so the error waits until `sign`
-                return
+            if has_guests:  # they can still be cut off
+                return []
             raise CommandError(_NOBODY_TO_TELL)
-        if owner_key.successor.exists:  # the new key that `owners replace` has created
+        if self.project.key.successor.exists:  # the new key that `owners replace` has created
             terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
 
         # A node that has changed its name or address has had other keys. Those are revoked too, unless all the nodes
         # that we have reached hold their revocations already.
+        ledger = signing.ledger
         named_keys = []
         for word in self.node_words:
             named_keys += sorted(require_keys(word, ledger, self.inventory))
         other_keys = list_other_keys(named_keys, ledger.record, self.inventory)
-        self.keys = named_keys + sorted(key for key in other_keys if signing.list_unaware_nodes(key))
+        keys = named_keys + sorted(key for key in other_keys if signing.list_unaware_nodes(key))
 
-        for key in self.keys:
+        for key in keys:
             signing.revoke(key)
         signing.warnings += describe_shared_keys(self.node_words, ledger, self.inventory)
+        return keys
 
     def _warn_of_omissions(self) -> None:
         """Warn of devices that may match the targets and still keep their access: the guests of a hub that we couldn't
@@ -400,6 +415,9 @@ class Revocation:
         failure = self.session.failures.get(name)
         if failure is None or name not in self.facts:  # all is well there, or we have never heard from it
             return False
+
+        # We have logged in there, and something has failed since. Blame the agent, unless it answered in the survey
+        # and all that we have lost is the ssh connection.
         was_agent_silent = self.facts[name].running is None
         is_login_lost = isinstance(failure, Unreachable)
         return was_agent_silent or not is_login_lost

@@ -118,17 +118,21 @@ class Signing:
     def choose_address(self, name: str, reserved: Iterable[Address] = ()) -> Address:
         """Return the address for a new node. Raises CommandError if none is free.
 
-        If the file gives the node an address, it gets that. Otherwise it gets the address that it had before a rebuild,
-        or else an address that is derived from its name. In both of these cases, we skip the `reserved` addresses, and
-        any that the file or an owner has assigned to another node.
+        The node gets the first of these:
+
+        1. The address that the file gives it.
+        2. The address that it had before a rebuild.
+        3. An address that is derived from its name.
+
+        For 2 and 3, we skip the `reserved` addresses, and any that the file or an owner has assigned to another node.
         """
         net = self.ledger.net
-        fixed = self.inventory.addresses
-        if name.lower() in fixed:
-            self.check_address(name, fixed[name.lower()])
-            return fixed[name.lower()]
+        addresses_in_file = self.inventory.addresses
+        if name.lower() in addresses_in_file:
+            self.check_address(name, addresses_in_file[name.lower()])
+            return addresses_in_file[name.lower()]
 
-        unavailable = {*self.ledger.list_taken_addresses(name), *fixed.values(), *reserved}
+        unavailable = {*self.ledger.list_taken_addresses(name), *addresses_in_file.values(), *reserved}
 
         # The former address is in the name's last certificate or, without one, in the user's own record.
         record = self.ledger.record
@@ -160,7 +164,8 @@ class Signing:
 
     def check_address(self, name: str, address: Address) -> None:
         """Check that `address` is in the overlay net, and is no other node's. Raises CommandError otherwise."""
-        holders = {fixed: node for node, fixed in self.inventory.addresses.items() if node != name.lower()}
+        # An address is another node's if the file assigns it to that node, or an owner has approved it for that node.
+        holders = {assigned: node for node, assigned in self.inventory.addresses.items() if node != name.lower()}
         holders |= self.ledger.list_taken_addresses(name)
         holder = holders.get(address)
         if holder:
@@ -238,9 +243,12 @@ class Signing:
     def approve_in_place(self, name: str, node: Running, former_holders: Mapping[Address, str] = {}) -> None:
         """Decide to approve a running node at the address in its certificate or, without one, at its present address.
 
-        The present address is only the node's word, so the user is warned in two cases: if it used to be approved for
-        another name, or if nobody has assigned it to this node and it doesn't follow from the node's name either.
-        `former_holders` maps addresses to the names for which earlier owners had approved them.
+        A hostile node can report any present address, so the user is warned in two cases:
+
+        - The address used to be another node's. `former_holders` maps addresses to the names for which earlier owners
+          had approved them.
+        - The node has chosen the address itself: it isn't the one that the file, the node's certificate or an earlier
+          owner has assigned to it, and it isn't derived from the node's name either.
 
         Raises CommandError if the node isn't set up for this mesh.
         """

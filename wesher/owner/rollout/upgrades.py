@@ -168,7 +168,8 @@ class Upgrade:
                 continue
             if not self.plans[name].is_current:
                 watch = TunnelWatch.begin(self.session, self._list_observers(name))
-                if not watch.leave_out_absent([name]):
+                is_online = bool(watch.leave_out_absent([name]))  # it returns the nodes that aren't left out
+                if not is_online:
                     continue
                 self._upgrade_node(name, watch)
             terminal.show(f"{name} runs wesher {self.release.version}")
@@ -187,8 +188,8 @@ class Upgrade:
     def _list_observers(self, name: str) -> list[str]:
         """Return the nodes that test their tunnels before and after this one's upgrade.
 
-        They are the node itself, those that may depend on it, and a few public nodes that haven't been upgraded. If the
-        latter lose a peer too, that peer has gone offline, and the release isn't to blame.
+        They are the node itself, the nodes that may depend on it, and a few *witnesses*: public nodes that haven't been
+        upgraded. If the witnesses lose a peer too, that peer has gone offline, and the release isn't to blame.
         """
         working = [other for other in self.public if other != name and other not in self.session.failures]
         witnesses = [other for other in working if other not in self.changed]
@@ -280,6 +281,7 @@ class Upgrade:
             error.add_note(
                 "That has not brought the tunnels back, so the cause may lie elsewhere; see: wesher-owner status"
             )
-        # Report the tunnels that were lost during the trial, but only call a node possibly asleep if it is still gone.
+        # Report the tunnels that were lost during the trial. The error also says that the `doubtful` nodes may just be
+        # asleep, so take that list from the new test, which only has the nodes that are still gone.
         with reporting_losses(replace(losses, doubtful=remaining.doubtful)):
             raise error

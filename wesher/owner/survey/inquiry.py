@@ -55,7 +55,7 @@ def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, 
     The members named in `skipped` aren't asked. The running `nodes` ask every other member once, and a member that
     doesn't answer isn't returned.
     """
-    members = census.list_others(nodes.values(), {*nodes, *skipped})
+    members = census.list_others(nodes.values(), known={*nodes, *skipped})
     asked = {member.name for member in members if can_answer(member)}
     answers = _Inquiry(session, nodes, asked, awaited=set()).run()  # with nobody awaited, there is only one round
     return [name for name, answer in answers.items() if answer.rules and owner not in answer.rules.owners]
@@ -90,7 +90,8 @@ class _Inquiry:
         return self._answers
 
     def _run_round(self) -> bool:
-        """Have each silent member asked once more, and return whether all the awaited answers are there."""
+        """Ask each member that hasn't answered yet through its next witness. Return whether all the awaited members
+        have now answered or gone offline."""
         witness_by_member: dict[Name, str] = {}
         for name, witnesses in self._witnesses.items():
             if name not in self._answers:

@@ -29,11 +29,12 @@ def check_rename(session: Session, file: MeshFile, old: str, new: str, other_nod
     Raises CommandError if the rename would cut off an open connection, or may cut off one of our own logins.
     """
     request = CheckRename(old=Name(old), new=Name(new))
-    losses = session.each("checking its rules", lambda host: host.ask(request, Losses), other_nodes)
-    for name, loss in losses.items():
+    # Each of the other nodes says what its rules allow the old name, but not the new one.
+    losses_by_node = session.each("checking its rules", lambda host: host.ask(request, Losses), other_nodes)
+    for name, loss in losses_by_node.items():
         terminal.quote(name, loss.texts)
 
-    cutting_nodes = [name for name, loss in losses.items() if loss.cuts_connection]
+    cutting_nodes = [name for name, loss in losses_by_node.items() if loss.cuts_connection]
     if cutting_nodes:
         raise CommandError(
             "nothing was changed, because that would cut off connections that may include your logins; first allow "
@@ -42,7 +43,7 @@ def check_rename(session: Session, file: MeshFile, old: str, new: str, other_nod
 
     # We couldn't check the rules of a node that hasn't answered. If our login there comes from the node that is
     # renamed, those rules may shut it out under its new name.
-    failed_nodes = [name for name in session.hosts if name != old and name not in losses]
+    failed_nodes = [name for name in session.hosts if name != old and name not in losses_by_node]
     has_rules = file.has_rules or any(node.allow for node in other_nodes.values())
     for name in failed_nodes:
         if has_rules and _is_source_of_login(session.hosts[old], to=session.hosts[name]):
@@ -53,7 +54,7 @@ def check_rename(session: Session, file: MeshFile, old: str, new: str, other_nod
 
     notes = [*_describe_section_changes(file, old, new), *_describe_losses(other_nodes, old, new)]
     # Also name the nodes that weren't checked. A member counts if it is in the mesh, or may come back by itself.
-    members_without_login = census.list_others(other_nodes.values(), session.hosts)
+    members_without_login = census.list_others(other_nodes.values(), known=session.hosts)
     unchecked = failed_nodes + [str(member.name) for member in members_without_login if member.is_expected]
     if unchecked:
         notes.append(f"Could not ask {abbreviate_list(unchecked)} whether a rule allows {old} but not {new}.")

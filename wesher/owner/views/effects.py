@@ -59,19 +59,21 @@ class EffectWording:
         self._nodes = NameIndex(name for name in names if name not in self._tokens)
         self._devices = NameIndex((*self._nodes.select(["*"]), *file.inventory.guests))
         self._groups = GroupNames(file.inventory)
-        self._effects: dict[tuple[Policy, Policy], list[str]] = {}  # most nodes share their change with others
+        self._effects_cache: dict[tuple[Policy, Policy], list[str]] = {}  # many nodes have the same change
 
     def list_effects(self, change: NodeChange) -> list[str]:
         """Return a line for each thing that the change opens or closes. An indented one goes with the line before."""
-        key = change.before, change.after
-        if key not in self._effects:
-            self._effects[key] = [
+        policies = change.before, change.after
+        if policies not in self._effects_cache:
+            self._effects_cache[policies] = [
                 *self._describe_rules(change),
                 *self._describe_guests(change),
                 *self._describe_added_subnets(change),
             ]
 
-        effects = list(self._effects[key])
+        effects = list(self._effects_cache[policies])
+
+        # Moving one of wesher's own ports opens the new port, whatever the rules say.
         for option, old, new in change.changes:
             new_port = new or option.default
             if option.name in SHARED_PORTS and new_port != (old or option.default):
@@ -133,8 +135,9 @@ class EffectWording:
         added_or_removed_guests = with_guest.guest_names - without_guest.guest_names
         names = []
         for name in grant.names:
-            is_guests_right = name in added_or_removed_guests and with_guest.allows(FromGuest(name), grant.target)
-            if not is_guests_right or self._nodes.select([name]) or matches(self._tokens, name):
+            is_only_formal = name in added_or_removed_guests and with_guest.allows(FromGuest(name), grant.target)
+            may_node_exist = self._nodes.select([name]) or matches(self._tokens, name)
+            if not is_only_formal or may_node_exist:
                 names.append(name)
         return names
 
@@ -242,7 +245,8 @@ def describe_effects(changes: Mapping[str, NodeChange], file: MeshFile, names: C
     for effects, nodes in nodes_by_effects.items():
         label = ", ".join(nodes)
         for effect in effects:
-            colour = Colour.WRONG if effect.startswith("TURNS") else None
+            turns_filtering_off = effect.startswith("TURNS")
+            colour = Colour.WRONG if turns_filtering_off else None
             rows.append((label, Span(effect, colour)))
             label = ""  # only the first of their rows names the nodes
     return [terminal.Table(("NODES", "EFFECT"), rows)]
@@ -309,9 +313,9 @@ def _follows_from_guests(change: Change, inventory: Inventory) -> bool:
         return True
 
     if change.option.name == "routes":
-        derived = {str(served.net) for served in inventory.guest_nets.values()}
+        derived = {str(guest_net.net) for guest_net in inventory.guest_nets.values()}
     elif change.option.name == "accept-routes":
-        derived = {f"{served.net}={hub}" for hub, served in inventory.guest_nets.items()}
+        derived = {f"{guest_net.net}={hub}" for hub, guest_net in inventory.guest_nets.items()}
     else:
         return False
 

@@ -25,12 +25,12 @@ NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
 
 
 def show_findings(plan: Plan) -> None:
-    """Show the plan's warnings, and how to adopt any guests that were added by hand.
+    """Show the plan's warnings, and how to move any guests that were added by hand into the mesh file.
 
     Findings that forbid the change (`plan.obstacles`) are left to the caller, which raises them as errors.
     """
     for finding in plan.findings:
-        if finding.is_quoted:
+        if finding.is_quoted:  # a node's own words, which are shown under its name
             terminal.quote(finding.subjects[0].raw, [finding.text])
         elif finding.severity is Severity.WARNING:
             terminal.warn(finding.text)
@@ -95,12 +95,13 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
     # `plan.waiting` are the hubs that need their guest-key, but can't get it now.
     yield from describe_waiting(plan.waiting)
 
-    # `plan.recipients` are the hubs that are about to get their guest-key. If devices know that key already, the hub
-    # takes them over from another machine, which may have been broken into. They don't know it if this command has just
-    # made it, or if the hub keeps guests of its own, whose key it replaces.
+    # `plan.recipients` are the hubs that are about to get their guest-key. If the key isn't new, devices know it
+    # already, and the hub takes them over from another machine. That machine may have been broken into.
     for name in plan.recipients:
         hub = plan.hubs[name]
-        is_new_key = hub.staying or hub.missing_key in plan.scope.new_keys
+        replaces_key_in_use = bool(hub.staying)  # the hub keeps guests that know it by another key
+        is_made_by_this_command = hub.missing_key in plan.scope.new_keys
+        is_new_key = replaces_key_in_use or is_made_by_this_command
         if not is_new_key:
             yield (
                 f"The devices that know this key will connect to {name} once {inventory.guest_nets[name].endpoint} "

@@ -131,7 +131,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
     """
     source_name = question.source.raw
     source = FromGuest(source_name) if question.guest else FromNode(source_name)
-    target = Target.at(question.port, question.subnet_host)
+    target = Target.at(question.port, question.subnet_host)  # the port, on the node or on a host in its subnet
 
     # If the file denies it too, applying the file wouldn't help, so that is the fault to name.
     fault_in_file = None
@@ -159,15 +159,16 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
         served = ServedGuest(question.guest.via, to_guest(source_name, question.guest))
         seen_as = identify_guest(served, name.raw, policy)
 
+    # The first two branches find a broken step. Its fix is to edit the file if that is at fault, or else to apply it.
     if not policy.allows(source, target):
-        difference = f"the rules of {name} do not open {question.target} to {question.source}"
+        problem = f"the rules of {name} do not open {question.target} to {question.source}"
     elif seen_as is None or (policy.is_filtering and seen_as != source):
-        difference = f"{name} does not know {question.source} at {question.source_address}"
+        problem = f"{name} does not know {question.source} at {question.source_address}"
     elif policy.is_filtering:
         return ok(f"the rules of {name} open {question.target} to {question.source}")
     else:
         return ok(f"{name} has no access rules, so every port is open")
-    return broken(fault_in_file) if fault_in_file else _not_applied(difference)
+    return broken(fault_in_file) if fault_in_file else _not_applied(problem)
 
 
 def examine_reach(file: MeshFile, question: Question, served: Guest, subnet: Network, address: Address) -> Finding:
