@@ -89,11 +89,12 @@ def list_refusals(file: MeshFile) -> Iterator[str]:
     that match it. If there are none, it is checked like a node, since a token may admit machines with such names.
     """
     inventory = file.inventory
-    nodes = NameIndex(pattern for pattern in file.patterns if not pattern.endswith("*"))
+    named_nodes = NameIndex(pattern for pattern in file.patterns if not pattern.endswith("*"))
     checked: set[tuple[tuple[str, str], ...]] = set()
 
     for pattern in file.patterns:
-        if pattern in inventory.guests or (pattern.endswith("*") and nodes.select([pattern])):
+        is_checked_through_nodes = pattern.endswith("*") and bool(named_nodes.select([pattern]))
+        if pattern in inventory.guests or is_checked_through_nodes:
             continue
 
         wanted = file.select(pattern)
@@ -110,6 +111,7 @@ def list_refusals(file: MeshFile) -> Iterator[str]:
         if all_settings not in checked:  # of several nodes with equal settings, only the first is checked
             checked.add(all_settings)
             try:
-                check_changes(Settings().with_values(identity), wanted)
+                fresh_node_settings = Settings().with_values(identity)
+                check_changes(fresh_node_settings, changes=wanted)
             except ValueError as error:
                 yield f"{pattern} would refuse its settings: {error}"

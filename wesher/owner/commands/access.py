@@ -56,17 +56,19 @@ def show_access(project: Project, words: Sequence[str], source: str, *, as_json:
         # A node only reaches a subnet if it has a route there. So if a subnet is going to be shown, we need the routes
         # of all members without a login, even of those that the user hasn't selected. The guests' networks don't count,
         # because nobody can connect to them.
-        if any(drop_guest_nets(destination.policy.subnets, inventory) for destination in list_destinations(fleet)):
+        shown_subnets = [subnet for destination in list_destinations(fleet) for subnet in destination.policy.subnets]
+        if drop_guest_nets(shown_subnets, inventory):
             fleet = add_other_members(session, fleet)
 
         view = AccessView(fleet, source, source_patterns)
         for destination in list_destinations(fleet):
+            # Collect the ports of all arguments that match this destination. None stands for all ports.
             ports = []
             for question in questions:
                 patterns = selection.words[question.word]
                 if any(matches(patterns, name) for name in destination.names):
                     ports.append(question.port)
-            view.add(destination, list(dict.fromkeys(ports)) or [None])  # None stands for all ports
+            view.add(destination, list(dict.fromkeys(ports)) or [None])
 
         if as_json:
             terminal.show_json(view.to_json())
@@ -80,8 +82,8 @@ def show_access(project: Project, words: Sequence[str], source: str, *, as_json:
 
 
 def _check_source(fleet: Fleet, word: str, patterns: Sequence[str]) -> None:
-    """Raise CommandError if the value of --from is no group and matches no device, because a typo would otherwise pass
-    for proof that nothing is open."""
+    """Raise CommandError if `word`, the value of --from, isn't a group and matches no device. A typo would otherwise
+    pass for proof that nothing is open. `patterns` are the names and patterns that the word expands to."""
     inventory = fleet.inventory
     names = [*fleet.names, *inventory.guests]
     served_names = [served.guest.name.raw for served in fleet.guests]

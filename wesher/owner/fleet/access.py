@@ -45,10 +45,11 @@ def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | N
 
 
 def locate(node: NodeState, policy: Policy) -> Network | None:
-    """Return the destination to put into a `Target` that means the node itself.
+    """Return the destination with which to ask a node's `policy` about the node itself, rather than about a subnet.
 
-    That is normally None. But if the node advertises a subnet that contains its own overlay address, a rule for that
-    subnet opens the node too, so the question must name the address.
+    That is normally None, which is how a rule's `Target` refers to the node itself. But if the node advertises a subnet
+    that contains its own overlay address, a rule for that subnet opens the node too. In that case, return the address,
+    as a network of one host, so that such rules apply.
     """
     if node.address is not None and policy.advertises(node.address):
         return ip_network(node.address)
@@ -77,7 +78,7 @@ class Access:
         for name, node in self._fleet.running.items():
             signer = node.owners[0] if node.owners else None
             members[name] = Member(name=Name(name), state="alive", signer=signer)
-        return members | dict(self._fleet.seen)
+        return members | dict(self._fleet.seen)  # the entries from the member lists replace the stand-ins
 
     @cached_property
     def _node_names(self) -> NameIndex:
@@ -101,16 +102,19 @@ class Access:
 
     def _find_admissions(self, node: str, policy: Policy) -> list[Admission]:
         """Return the nodes and guests that each grant admits, on a `node` with this `policy`, without any caching."""
-        # Group the guests by whom the node's rules take them for. All that a hub masquerades count as that hub.
+        # Group the guests by the source that the node sees in their packets. If a hub masquerades a guest, the source
+        # is that hub.
         guests_by_source: dict[Source, list[ServedGuest]] = {}
         for served in self._list_candidates(node, policy):
             if source := identify_guest(served, node, policy):
                 guests_by_source.setdefault(source, []).append(served)
 
-        # Both of the policy's lists have one item for each grant, in the same order.
-        admissions = []
+        # These two have one item for each of the policy's grants, in the same order.
         admitted_nodes = policy.list_admitted_nodes(self._node_names)
-        for nodes, (grant, sources) in zip(admitted_nodes, policy.group_by_grant(guests_by_source), strict=True):
+        admitted_sources = policy.group_by_grant(guests_by_source)
+
+        admissions = []
+        for nodes, (grant, sources) in zip(admitted_nodes, admitted_sources, strict=True):
             guests = [served for source in sources for served in guests_by_source[source]]
             admissions.append(Admission(grant, nodes, guests))
         return admissions
@@ -136,7 +140,8 @@ class Access:
 
     @cached_property
     def _guests_by_address(self) -> Mapping[Address, Sequence[ServedGuest]]:
-        """The guests that keep their own addresses in the mesh. Two hubs may both claim one."""
+        """The guests whose packets keep their own source address, by that address. Each value is a list, because two
+        hubs may report guests with the same address."""
         guests: dict[Address, list[ServedGuest]] = {}
         for served in self._fleet.guests:
             if served.guest.is_from_file and served.guest.address:

@@ -46,7 +46,7 @@ def report_missing_hub(inventory: Inventory, node: str) -> EndpointCheck:
 
 
 def name_guests(inventory: Inventory, node: str) -> str:
-    """Return the file's guests of a node, for a sentence."""
+    """Return a phrase such as "its guest bob-phone", which names the guests that the file assigns to this node."""
     names = list(inventory.list_guests_of(node))
     if len(names) == 1:
         return f"its guest {names[0]}"

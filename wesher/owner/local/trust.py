@@ -80,6 +80,7 @@ class TrustFile:
         write_file(self.path, json.dumps(entries, indent=1).encode("ascii"))
 
     def _read_all(self) -> dict[str, Any]:
+        """Return the unparsed entries for all mesh files, by their paths."""
         with self._explaining_errors():
             entries = dict(json.loads(read_text(self.path) or "{}"))
             StoredFile.TRUST.check_json(self.path, entries)
@@ -197,7 +198,8 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]
 def _list_extensions(old: Mapping[str, GuestEntry], new: Mapping[str, GuestEntry]) -> Iterator[Difference]:
     """Yield a row for each guest whose access now expires later than before, or no longer at all.
 
-    That would be easy to miss in the guest's own row. Guests are matched by key, so that a new name can't hide it.
+    That would be easy to miss in the guest's own row. Guests are matched by key, so that a new name can't hide the
+    extension. A guest with a new key is matched by name.
     """
     by_key = {entry.public_key: entry for entry in old.values()}
     for name, entry in new.items():

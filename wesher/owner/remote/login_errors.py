@@ -76,7 +76,8 @@ def has_opaque_proxy(host: Host) -> bool:
 def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
     """Return how to become root, by the outcome of `Host.probe`. Raises HostError, with a fix, if that is impossible.
 
-    `trusted` only serves to explain a failure, since this computer may be one of its guests.
+    The `trusted` inventory only serves to explain a failure: if this computer is a guest in it, and sends its traffic
+    through an exit node, that may have broken the login.
     """
     if probe.status == SSH_FAILED:
         explanation = _explain_own_tunnel(host, probe.errors, trusted) or _explain_ssh(host, probe.errors)
@@ -107,7 +108,7 @@ def check_sudo(host: Host, done: Outcome) -> None:
 def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
     """Return the cause and the fix if ssh may have got no connection because this computer is a guest, and sends its
     traffic through an exit node. Otherwise return ""."""
-    if "Could not resolve hostname" in errors:
+    if "Could not resolve hostname" in errors:  # the exit can break DNS queries too
         return explain_own_exit(host, trusted, is_resolved=False)
     if _NO_PATH.search(errors):
         return explain_own_exit(host, trusted, is_resolved=True)
@@ -116,9 +117,10 @@ def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
 
 def _explain_ssh(host: Host, errors: str) -> str:
     """Return the likeliest cause of a failed login, with its fix, from ssh's `errors`."""
-    # A login that may lead to or through a host that is being revoked needs the user's consent. We restrict such a
-    # login, as the message explains, so our own restrictions are the likeliest cause.
-    if host.connection.has_consent:
+    # The user is only asked for consent if a login may lead to or through a host that is being revoked. Even with
+    # consent, such a login needs a key and known host keys, so these restrictions are the likeliest cause.
+    is_restricted = host.connection.has_consent
+    if is_restricted:
         return (
             "a host that may be locked out only gets a login with a key, and all host keys from there on must be "
             f"known; if that fails, give {host.login.destination} another route in your ssh configuration"
@@ -174,7 +176,8 @@ def _suggest_allowing_prompts(host: Host) -> str:
 
 
 def _explain_no_answer(host: Host, tried: str, port: str) -> str:
-    """Return why ssh got no answer from `tried`, a name or an address in the mesh. Return "" for any other host.
+    """Return why ssh got no answer, with the fix, if the name or address that it has `tried` leads into the mesh.
+    Otherwise return "".
 
     If this computer is a node, wesher writes each peer's name and overlay address into the hosts file. The entry stays
     while the peer is away, so ssh keeps trying the overlay address, and never asks the DNS for another.

@@ -77,22 +77,24 @@ class GuestKeys:
     def keep_copies(self, inventory: Inventory, facts: Mapping[str, Facts]) -> None:
         """Save a copy of each guest-key that this computer has no copy of yet.
 
-        The key comes from memory, or else from its serving node. If that fails, warn and go on. Do nothing unless the
-        user is an owner.
+        The key comes from memory, or else from its hub. It is skipped silently if the hub isn't in `facts` or doesn't
+        have it. If fetching or saving fails, warn and go on. Do nothing unless the user is an owner.
         """
         if self.copies is None:  # the user isn't an owner
             return
-        for name, served in inventory.guest_nets.items():
-            public_key = served.key
-            sources = {name: facts[name]} if name in facts else {}
+        for name, guest_net in inventory.guest_nets.items():
+            public_key = guest_net.key
             if public_key is None or self.copies.has(public_key):
                 continue
-            if public_key not in self._private_keys and not _list_holders(public_key, sources):
+
+            is_in_memory = public_key in self._private_keys
+            hub_facts = {name: facts[name]} if name in facts else {}
+            if not is_in_memory and not _list_holders(public_key, hub_facts):
                 continue
 
             try:
-                if public_key not in self._private_keys:
-                    self.fetch_into_memory(public_key, sources)
+                if not is_in_memory:
+                    self.fetch_into_memory(public_key, hub_facts)
                 terminal.say(f"saving a copy of the guest-key of {name}, which only {self.copies.owner.path} opens")
                 self.copies.save(self._private_keys[public_key])
             except CommandError as error:

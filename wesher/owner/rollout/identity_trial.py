@@ -54,11 +54,13 @@ def try_identity(session: Session, host: Host, before: Identity, request: Change
     Return the node's identity once it has kept the change, or has gone back to the one from `before`. Raises
     CommandError if the node stops answering.
     """
-    session.disconnect(keep=host.route)  # the other connections may not outlast the change
+    # Close all connections but those to this node and its jump hosts, since they may not outlast the change.
+    session.disconnect(keep=host.route)
     trial = session.one(
         "starting the change", lambda host: host.ask(request, Trying, TEST_TIMEOUT_S), host.name, consequence="stopped"
     )
 
+    # This request tells the node that we can still log in. It answers `Trying` until the trial is over.
     confirm = partial(host.ask_for_any, GetIdentity(confirms=True), (Identity, Trying))
     address_if_kept = request.address or trial.address or before.address
     addresses = [address_if_kept, before.address]
@@ -75,6 +77,7 @@ def try_identity(session: Session, host: Host, before: Identity, request: Change
             addresses.reverse()
             raise
 
+    # If our login runs through the mesh, the change breaks it, so each attempt has to log in afresh.
     poll: Callable[[], object] = confirm
     if is_through_mesh(host, before):
         host.connection.close()

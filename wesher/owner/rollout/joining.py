@@ -144,8 +144,8 @@ class Joining:
     def check(self, host: Host) -> Facts:
         """Return a node's facts. Raises HostError unless the node is ready to be approved.
 
-        It must run with the file's name, owners and overlay net, and without `unsigned=all`. If it is a new host,
-        it must also run with the file's access rules.
+        It must run with the file's name and overlay net, with at least one of the file's owners and no other, and
+        without `unsigned=all`. If it is a new host, it must also run with any access rules that the file gives it.
         """
         inventory = self.file.inventory
         facts = check_name(host, await_start(host))
@@ -153,7 +153,8 @@ class Joining:
 
         owners = describe_value(inventory.owner_keys)
         are_owners_configured = facts.saved_settings.get_explicit("owner") == owners
-        if are_owners_configured and not node.owners:  # it was started by hand, so nothing has restarted it
+        # The owners are saved but not in force if wesher was started by hand, because nothing restarts it then.
+        if are_owners_configured and not node.owners:
             raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
 
         has_our_owners = bool(node.owners) and set(node.owners).issubset(inventory.owner_keys)

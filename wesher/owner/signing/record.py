@@ -80,14 +80,15 @@ class OwnerRecord:
             self.contacts[contact[2]] = contact[1]
             return
 
+        # The other three kinds of line share one pattern.
         fields = _LINE.fullmatch(line)
         if fields is None:
             return
-        if fields["old"]:
+        if fields["old"]:  # replacing OLD KEY
             self.replacements.append((fields["old"], fields["key"]))
-        elif fields["name"]:
+        elif fields["name"]:  # signed NAME ADDRESS KEY
             self._add_signed(fields["name"], fields["address"] or "", fields["key"])
-        else:
+        else:  # revoked KEY
             self.revoked.add(fields["key"])
 
     def _add_signed(self, name: str, address: str, key: str) -> None:

@@ -66,11 +66,12 @@ class ExitView:
         """
         for hub, guests in self._group_by_hub().items():
             exit_filter = self._get_filter(hub)
-            open_ports = {guest.name: exit_filter.find_open_ports(guest.name.raw) for guest in guests}
-            places = dict.fromkeys((entry.node, entry.address) for entry in exit_filter.entries if entry.node in nodes)
-            for node, address in places:
+            open_ports_by_guest = {guest.name: exit_filter.find_open_ports(guest.name.raw) for guest in guests}
+            node_addresses = [(entry.node, entry.address) for entry in exit_filter.entries if entry.node in nodes]
+
+            for node, address in dict.fromkeys(node_addresses):
                 names_by_ports: dict[Ports, list[str]] = {}
-                for name, ports_by_address in open_ports.items():
+                for name, ports_by_address in open_ports_by_guest.items():
                     ports = intersect_ports(ports_by_address[address], asked_ports)
                     names_by_ports.setdefault(ports, []).append(str(name))
                 for ports, names in names_by_ports.items():
@@ -80,14 +81,15 @@ class ExitView:
     def describe_port(self, nodes: Collection[str], port: int) -> Iterator[str]:
         """Yield a sentence for each exit through which guests can reach this port at a public address of the `nodes`.
 
-        The sentences follow the caller's answer about the same port, and refer back to that as "it". We only know the
-        public addresses that are in a hub's filter. Any other address of a node would be wide open to the hub's guests,
-        so if the filter has none for a node, a further sentence says what happens if there is one.
+        The caller has just named the destination and the port, so the sentences only say "it".
         """
-        for access in self.list_access(nodes, ((port, port),)):
+        for access in self.list_access(nodes, asked_ports=((port, port),)):  # a range of one port
             if access.ports != "none":
                 guests = abbreviate_list(access.admits, 20)
                 yield f"At {access.address}, the exit of {access.via} lets {guests} through to it."
+
+        # If a hub's filter has no address for a node, the node may still have a public address that we don't know.
+        # The hub would let all of its guests' traffic through to that address.
         for hub, guests_of_hub in self._group_by_hub().items():
             if self._list_unfiltered(hub, nodes):
                 guests = abbreviate_list([guest.name for guest in guests_of_hub], 20)
@@ -126,9 +128,11 @@ class ExitView:
                 yield f"It also filters {places}. To release a former address, run: wesher-owner apply --open ADDRESS"
 
     def _suggest_fix(self, hub: str, guests: Sequence[Guest]) -> str:
-        """Return advice for the user on how to get a node's public address into the hub's filter."""
+        """Return the sentence that follows a note that the hub filters no public address of some node. It says how to
+        get that address into the filter."""
         if not all(guest.is_from_file for guest in guests):  # the filter only applies to guests that the file manages
             return "To change that, adopt the guests as `wesher-owner plan` describes."
         if self.facts[hub].exit_filter is None:  # its wesher is too old to filter
             return f"To change that, upgrade {hub}, and run: wesher-owner apply"
+        # The filter works, but knows no public address of that node.
         return "If `wesher-owner apply` finds none, add public-addresses to that node's section."

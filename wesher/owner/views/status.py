@@ -227,10 +227,9 @@ def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
 def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
     """Return a hub's report with a further problem or warning if its guests can't connect, or may not be able to.
 
-    `check` is the result of a test handshake with its guest-endpoint. The report of any other node is returned
-    unchanged.
+    The report of any other node is returned unchanged.
     """
-    check = fleet.endpoints.get(report.name)
+    check = fleet.endpoints.get(report.name)  # the result of a test handshake with the hub's guest-endpoint
     if check is None:
         return report
 
@@ -241,12 +240,13 @@ def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
             "wesher's source"
         )
         return replace(report, problems=[problem, *report.problems])
-    if report.state == "no answer":
+    if report.state == "no answer":  # our login has failed, but it may still be serving its guests
         return replace(report, problems=[*report.problems, f"if it is down, that cuts off {guests}"])
     if check.is_failure:
+        # This problem is the hub's own, so it is no longer "ok", or merely "affected" by other nodes.
         state = "problem" if report.state in ("ok", "affected") else report.state
         return replace(report, state=state, problems=[check.text, *report.problems])
-    if check.result is Result.SILENT:
+    if check.result is Result.SILENT:  # only a warning, because this computer's network may be to blame
         return replace(report, warnings=[check.text, *report.warnings])
     return report
 
@@ -333,8 +333,8 @@ def show_problems(fleet: Fleet, reports: Sequence[NodeReport]) -> None:
         for problem in new_problems:
             reported_as_down |= peers_by_problem.get(problem, set()) & fleet.down
 
-    # `fleet.endpoints` has the result of a test handshake with each hub. The hub's report covers that, except if the
-    # hub has no report, or if the test couldn't be made.
+    # `fleet.endpoints` has the result of a test handshake with each hub. A failed test is already in the hub's report.
+    # That leaves the hubs without a report, and those that have answered our login but couldn't be tested.
     states = {report.name: report.state for report in reports}
     for name, check in fleet.endpoints.items():
         if name not in states:

@@ -124,7 +124,8 @@ def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Me
         nodes[name.lower()] = Member(name=Name(name), state="absent")  # until a node says that it knows this one
 
     running = census.list_running(facts)
-    for member in census.list_others(running.values(), known=()):
+    unrevoked_members = census.list_others(running.values(), known=())
+    for member in unrevoked_members:
         key = member.name.raw.lower()
         if key in nodes:  # keep the spelling that we have
             nodes[key] = replace(member, name=nodes[key].name)

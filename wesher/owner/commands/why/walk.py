@@ -112,7 +112,7 @@ class Witnesses:
         Return None if it doesn't answer the first time.
         """
         nodes = census.list_running(self.facts)
-        # `check_members` asks a waived member only once, instead of waiting for it to answer.
+        # `waived` has the patterns of the members whose answers aren't waited for, and here that is everyone.
         [state] = check_members(self.session, self.file, nodes, [member], waived=["*"])
         return state.routes
 
@@ -218,7 +218,7 @@ class Walk:
                 yield from self._walk_far_end(far)
             return
 
-        if admission.severity is Severity.OK:
+        if admission.severity is Severity.OK:  # the hub serves this guest, and its access hasn't expired
             yield from self._examine_way_to_hub(guest)
 
         # The hub only tests the path. If it also tried to connect, its own access rights would apply, not the guest's.
@@ -258,10 +258,14 @@ class Walk:
         return Leg(leg.findings, end=far)
 
     def _examine_route(self, address: Address, port: int) -> Leg:
-        """Have the first node on the path test its route to an address in a subnet, or explain why it has none."""
+        """Have the first node on the path test its route to an address in a subnet.
+
+        If its settings accept no such route, there is nothing to test, so return one broken step with the fix.
+        """
         near = self.question.entrance.name
-        running = self.witnesses.get_running(near)
-        if running is not None and self.witnesses.get_policy(near).find_route(address) is None:
+        is_running = self.witnesses.get_running(near) is not None
+        if is_running and self.witnesses.get_policy(near).find_route(address) is None:
+            # We are logged in to this node, so the fix can be `apply`, rather than a command to run there.
             return Leg([_as_step(near, "subnet", self._explain_missing_route(address, has_login=True))])
 
         return self.witnesses.ask(near, "subnet", ExamineRoute(address=address, port=port))
@@ -282,6 +286,8 @@ class Walk:
         return self._explain_missing_route(address, has_login=False)
 
     def _explain_missing_route(self, address: Address, *, has_login: bool) -> Finding:
+        """Return the broken step for a first node without a route to `address`. `has_login` decides whether the fix
+        goes through the mesh file, or is a command to run on that node."""
         nodes = self.witnesses.list_nodes().values()
         name = self.question.entrance.name
         return file_steps.explain_missing_route(self.witnesses.file, name, address, nodes, has_login=has_login)
@@ -347,16 +353,16 @@ class Walk:
     def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
         """Yield the steps by which the hub (the node that serves the guest) passes the guest's packets on to `far`."""
         hub = self.question.entrance.name
-        if self.witnesses.get_running(hub) is None:
+        if self.witnesses.get_running(hub) is None:  # an earlier step has already reported that
             return
 
         # If the destination is in a subnet to which the hub has a route, the hub must let this guest into it.
-        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
+        guest_on_hub = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
         address = self.question.subnet_host
-        if served is not None and address is not None:
+        if guest_on_hub is not None and address is not None:
             subnet = self.witnesses.get_policy(hub).find_route(address)
             if subnet is not None:
-                step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
+                step = file_steps.examine_reach(self.witnesses.file, self.question, guest_on_hub, subnet, address)
                 yield _as_step(hub, "reach", step)
 
         if far != hub:  # if the hub is itself the far end, its firewall is examined later

@@ -140,8 +140,9 @@ def draw_map(mesh: Mesh) -> Map:
     cards = [Card(number, card_nodes) for number, card_nodes in enumerate(_group_into_cards(nodes))]
 
     # If the mesh has both public nodes and nodes behind NAT, each kind gets its own column.
-    hidden_states = {card.nodes[0].is_hidden for card in cards}
-    is_split = True in hidden_states and False in hidden_states
+    has_hidden_node = any(node.is_hidden for node in nodes)
+    has_public_node = any(node.is_hidden is False for node in nodes)  # None means unknown
+    is_split = has_hidden_node and has_public_node
     top = _TOP_PX if is_split else 0  # for the columns' headings
     column_heights = _assign_sides(cards, is_split=is_split)
     _spread_vertically(cards, column_heights, top)
@@ -229,7 +230,7 @@ def _list_guest_tags(nodes: Sequence[Device]) -> list[Tag]:
         return [Tag(guest, str(guest), f"guest, {guest.state}", guest.level) for guest in guests]
 
     best_level = min(guest.level for guest in guests)  # from best to worst: OK (connected), OFFLINE, UNKNOWN, ...
-    if best_level is Condition.UNKNOWN:  # "0 connected" would claim more than we know
+    if best_level is Condition.UNKNOWN:  # no guest is known to be connected or offline, so don't claim "0 connected"
         text = "unknown"
     else:
         connected_count = sum(guest.level is Condition.OK for guest in guests)
