@@ -14,7 +14,7 @@ from wesher.owner.terminal import noting
 def add(project: Project, words: Sequence[str], choices: Choices) -> None:
     """Add the hosts in `words` to the mesh and to its file. Raises CommandError if any of them fails."""
     hosts = parse_hosts(project.read_trusted().inventory, words)
-    file = project.read_trusted(write_logins(hosts))
+    file = project.read_trusted(edit=write_logins(hosts))  # only in memory; `Enrolment` writes the logins later
     check_is_owner(project.key, file.inventory)
     release = choices.read_release(project, file.inventory)
 

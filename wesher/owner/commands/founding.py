@@ -50,9 +50,9 @@ _EXAMPLE: Final = """\
 def init(project: Project, words: Sequence[str], net: Network | None, choices: Choices) -> None:
     """Found a mesh on the hosts in `words`, or adopt the one that they run, and write the mesh file. Raises
     CommandError if a host fails or doesn't fit in, or if the user declines."""
-    project = replace(project, may_create=True)
+    project = replace(project, may_create=True)  # a missing file then reads as an empty one
     named_hosts = parse_hosts(project.read_trusted().inventory, words)
-    inventory = project.read_trusted(write_logins(named_hosts)).inventory  # nothing is written yet
+    inventory = project.read_trusted(edit=write_logins(named_hosts)).inventory  # the edit is only made in memory
     hosts = named_hosts | list_logins(inventory)
     release = choices.read_release(project, inventory)
     if not hosts:
@@ -71,7 +71,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
 
         # Decide on the owners. An old copy of the file must not bring back a former owner or a revoked node.
         owners = _collect_owners(project, inventory, running)
-        if inventory.owners:
+        if inventory.owners:  # each of them must still be an owner of every node that has owners
             require_current_owners(mesh_nodes, replace(inventory, owners=owners))
         _refuse_unnamed_newcomers(inventory, running, unnamed_hosts=[name for name in hosts if name not in named_hosts])
 
@@ -96,6 +96,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
                 adopted = adopt(session, project.key, file.inventory, mesh_nodes, go_names, yes=choices.yes)
             choices.inviter.remember_address(project.key, adopted)  # the value of --at, for later tokens
             mesh_facts = {name: node_facts for name, node_facts in facts.items() if node_facts and name in mesh_nodes}
+            # Warn where a host's own firewall closes a port that the file's rules open.
             firewalls.quote_closed_ports(file, mesh_facts, with_notes=True)
         if new_hosts:
             with noting("init did not finish. Run the same command again."):
@@ -150,6 +151,7 @@ def _collect_owners(project: Project, inventory: Inventory, nodes: Mapping[str, 
 
     if reporters:
         lines = [f"According to {name}, the mesh has another owner: {owner}" for owner, name in reporters.items()]
+        # `option=""` means that no option, not even --yes, can answer this. `no` is the error if the user declines.
         terminal.confirm("Trust these owners to approve and revoke nodes?", *lines, option="", no="nothing was changed")
     return [*inventory.owners, *reporters]
 
@@ -189,8 +191,11 @@ def _find_common_net(nodes: Mapping[str, Running], wanted_net: Network | None) -
 
 
 def _find_prepared_net(founder: Host, facts: Facts | None) -> Network | None:
-    """Return the overlay net that the founder is set up for, if any. Raises CommandError if it is a stopped member of a
-    mesh."""
+    """Return the overlay net that somebody has already chosen on the founder, or None if we are free to choose one.
+
+    That is the agent's net if it runs with owners, and otherwise any `overlay-net` in the saved settings. Raises
+    CommandError if the founder has been in a mesh and wesher isn't running there.
+    """
     if facts is None:  # wesher isn't installed there yet
         return None
     node = facts.running
@@ -231,8 +236,8 @@ def _add_own_key(
             "Use it for these hosts?",
             f"{project.key.path} already owns a mesh with the overlay net {net}.",
             "Say no if these hosts are meant to be a separate mesh, because they would be approved for both.",
-            option="",
-            no="nothing was changed; for a separate mesh, pass a new path to --key",
+            option="",  # no option, not even --yes, can answer this
+            no="nothing was changed; for a separate mesh, pass a new path to --key",  # the error if they decline
         )
 
     own_entry = project.key.create_if_missing()

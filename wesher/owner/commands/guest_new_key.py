@@ -33,7 +33,8 @@ from wesher.owner.views.plan import NEW_CONFIG_HINT
 def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: bool) -> None:
     """Give a serving node a new guest-key, in the file and, if it answers, on the node.
 
-    `word` is the node's name as the user typed it, and `cut_off` has the values of --cut-off.
+    `word` is the node's name as the user typed it. `cut_off` has the values of --cut-off: the guests and addresses from
+    which the user is prepared to lose their own ssh logins.
 
     Raises CommandError if the user isn't an owner or declines, or if the node has a login but doesn't take the key.
     """
@@ -47,17 +48,17 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
     edit = partial(Editor.set_value, name=node, key="guest-key", value=encode_key(public_key))
     file = project.read_trusted(edit)  # the edit is only made in memory so far
     guests = list(file.inventory.list_guests_of(node))
-    devices = abbreviate_list(guests, 50)
+    devices = abbreviate_list(guests, 50)  # the guests' names as text, for the messages
 
     with project.open_session() as session:
+        # Plan the change for this hub alone. If it fails, don't fall back to taking access away.
         scope = Scope(cut_off=cut_off, edited_guests=guests, new_keys=[public_key], may_fall_back=False)
-        rollout = Rollout.prepare(
-            project, session, file, select_affected(file.inventory, lambda name: name == node), scope
-        )
+        only_this_hub = select_affected(file.inventory, lambda name: name == node)
+        rollout = Rollout.prepare(project, session, file, only_this_hub, scope)
         rollout.keys.hold(new_key)  # for the rollout to send to the hub
         if node in rollout.plan.lockouts:  # one of our own logins depends on a guest that the new key would cut off
             raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
-        is_reached = node in rollout.plan.hubs  # a hub only gets a change if it has answered
+        has_hub_answered = node in rollout.plan.hubs  # a hub only gets a change if it has answered
 
         old_keys = _list_old_keys(before.inventory, node, rollout.facts)
         if old_keys:
@@ -67,8 +68,9 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         if devices:
             terminal.say(f"These devices cannot connect until they have been edited: {devices}")
 
+        # Ask the user. There is only a plan to show if the hub has answered.
         opened_nodes = []  # those whose filtering the plan turns off
-        if is_reached:
+        if has_hub_answered:
             opened_nodes = rollout.confirm(may_open=(), yes=yes)
         else:
             terminal.confirm(f"Replace the guest-key of {node}?", is_given=yes, no="nothing was changed")
@@ -83,13 +85,13 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         with noting(f"The new key is in {project.path}. To finish, run: wesher-owner apply"):
             if old_keys:
                 _retire(rollout, copies, old_keys)
-            if is_reached:
+            if has_hub_answered:
                 rollout.carry_out(opened_nodes)
                 rollout.require_match()
             elif node in list_logins(file.inventory):
                 raise CommandError(f"{node} still has the old key, because it did not answer")
 
-    if is_reached:
+    if has_hub_answered:
         terminal.show(f"{node} has a new guest-key.")
     else:
         terminal.show(f"{node} gets its new guest-key once you have added it again, and run: wesher-owner apply")
@@ -98,6 +100,7 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
 
 
 def _find_serving_node(inventory: Inventory, word: str) -> str:
+    """Return the name of the hub that the user means by `word`, as the file spells it. Raises CommandError if none."""
     for name in inventory.guest_nets:
         if name.lower() == word.lower():
             return name

@@ -94,10 +94,11 @@ def invite_machines(
         invitation = inviter.fetch(session, project.key, file, nodes)
 
         addresses = signing.ledger.choose_token_range(prefix, wanted, _list_used_networks(facts, inventory))
-        # The grant is the token's right to approve these names and addresses. The decision is our request to sign it.
+        # The grant is the token's right to approve these names and addresses.
         grant = Grant.make_unsigned(prefix, addresses, expires_at)
         key = encode_key(grant.public_key)
         until = f" until {format_date(expires_at)}" if expires_at else ""
+        # A decision is a statement to sign, with its `line` for the owner's record and a `row` to show the user.
         decision = Decision(
             statement=grant.signed.statement,
             line=f"signed {prefix}* {grant.addresses} {key}",
@@ -127,7 +128,8 @@ def _list_used_networks(facts: Mapping[str, Facts], inventory: Inventory) -> set
     networks: set[Network] = set()
     for node_facts in facts.values():
         networks.update(node_facts.networks)
-    for member in census.list_others(census.list_running(facts).values(), ()):
+    all_members = census.list_others(census.list_running(facts).values(), known=())
+    for member in all_members:
         networks.update(member.subnets)
     for address in inventory.addresses.values():
         networks.add(ip_network(address))
@@ -174,8 +176,8 @@ def list_tokens(project: Project) -> None:
         terminal.show("there are no tokens")
         return
 
-    members = census.list_others(nodes.values(), known=())  # all the members
-    node_counts = Counter(member.token_key for member in members if member.is_live)
+    all_members = census.list_others(nodes.values(), known=())
+    node_counts = Counter(member.token_key for member in all_members if member.is_live)
     rows_by_key = {}  # so that a token which several owners have signed gets a single row
     for token in tokens:
         key = encode_key(token.public_key)

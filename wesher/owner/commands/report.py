@@ -23,7 +23,9 @@ def write_report(project: Project) -> None:
 
     make_output_private()  # it maps the mesh, and what is open there
     file = project.read_trusted()
+    all_nodes = Selection.parse(file.inventory, ())
+    # `restrict` caps what a hostile node can put on the page, and records the nodes that it has cut in `exceeded`.
     limits = Limits()
-    fleet = survey_health(project, file, Selection.parse(file.inventory, ()), restrict=limits.restrict)
-    sys.stdout.writelines(render(fleet, limits.exceeded))
+    fleet = survey_health(project, file, all_nodes, restrict=limits.restrict)
+    sys.stdout.writelines(render(fleet, cut_short=limits.exceeded))
     sys.stdout.flush()

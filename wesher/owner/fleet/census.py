@@ -37,12 +37,12 @@ def list_running(facts: Mapping[str, Facts | None]) -> dict[str, Running]:
 
 
 def list_members(node: Running) -> list[Member]:
-    """Return a node's member list, without the placeholders for the addresses that it has been told to join.
+    """Return a node's member list, without its placeholders as far as we can recognise them.
 
-    A node lists such placeholders while it is alone or waits for its approval, often with an address for a name. They
-    have no public key, but that only tells them from real members where members need an owner's approval. Elsewhere,
-    the whole list is returned.
+    While a node is alone or waits for its approval, it lists each address that it has been told to join as if that were
+    a member. Such a *placeholder* has no public key.
     """
+    # Where members need no approval, a missing key doesn't tell a placeholder from a real member, so keep them all.
     if not node.owners or node.unsigned == "all":
         return list(node.members)
     if not node.is_approved:
@@ -82,11 +82,12 @@ def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member
 def list_unlisted(nodes: Iterable[Running], inventory: Inventory) -> list[Member]:
     """Return the members that the mesh file should list, but doesn't. It needn't list Go nodes, or nodes that a token
     has admitted, because nobody logs in to those."""
-    members = list_others(nodes, inventory.nodes)
+    members = list_others(nodes, known=inventory.nodes)
     return [member for member in members if member.is_expected and not member.token and not member.is_go]
 
 
 def describe_unlisted(members: Collection[Member]) -> str:
+    """Return the warning about `members` that are in the mesh, but missing from the mesh file."""
     names = abbreviate_list([member.name for member in members])
     return (
         f"the mesh file has no login for {names}; if your copy is up to date, add one with `wesher-owner add`, or "
@@ -179,7 +180,7 @@ def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> s
     # Empty the whole setting if no name is to stay, or if a surplus name wouldn't be safe to paste into a shell.
     has_go_name = len(surplus) < len(unsigned)
     if has_go_name and all(_HOST_NAME.fullmatch(name) for name in surplus):
-        return f"--force unsigned-={','.join(surplus)}"
+        return f"--force unsigned-={','.join(surplus)}"  # `-=` removes items from a list
     return "--force unsigned="
 
 

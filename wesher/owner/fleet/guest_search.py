@@ -55,10 +55,10 @@ def describe_renamed(inventory: Inventory, facts: Mapping[str, Facts], patterns:
     """Return a warning for each guest that once matched the patterns, and is spared because it has another name now."""
     current_names = {guest.public_key: guest.name for guest in _list_credible(inventory, facts)}
     warnings = []
-    for known in GuestHistory.pool(facts).known:
-        name = current_names.get(known.public_key, known.name)
-        if matches(patterns, known.name.raw) and not matches(patterns, name.raw):
-            warnings.append(f"a device that was called {known.name} is now {name}, and KEEPS its access")
+    for recorded in GuestHistory.pool(facts).known:  # each guest in any node's history
+        current_name = current_names.get(recorded.public_key, recorded.name)
+        if matches(patterns, recorded.name.raw) and not matches(patterns, current_name.raw):
+            warnings.append(f"a device that was called {recorded.name} is now {current_name}, and KEEPS its access")
     return list(dict.fromkeys(warnings))
 
 

@@ -109,7 +109,7 @@ class Passwords:
             raise host.explain(done, "the connection is lost")
         if _WRONG_PASSWORD.search(done.errors):
             return False
-        check_sudo(host, done)
+        check_sudo(host, done)  # raises a more helpful error if it recognises the cause
         raise HostError(*done.error_lines, "cannot become root; try again once this works there: sudo env true")
 
     def _find_sharers(self, destination: str) -> list[str]:

@@ -36,6 +36,7 @@ def observe_path(hostname: str, port: int) -> LoginPath | None:
         targets = [ip_address(hostname)]
         needs_dns = False
     except ValueError:
+        # An IPv6 address may end in a zone, such as %eth0, which we drop.
         targets = [ip_address(text.partition("%")[0]) for text in look_up(hostname)]
         needs_dns = True
 

@@ -117,14 +117,15 @@ class Session:
         """
         # The watchlist holds the suspects. A node that is a suspect itself doesn't even become part of the session.
         names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
-        may_prompt = os.environ.get(PROMPTS_VARIABLE, "").split(",")  # the servers whose prompts the user has allowed
+        # The user can list the names or destinations whose ssh servers may prompt them, as for a password.
+        prompting_hosts = os.environ.get(PROMPTS_VARIABLE, "").split(",")
         for name in names:
             login = logins[name]
             connection = Connection(
                 Target(login.destination),
                 self.directory,
                 self.jump_hosts,
-                allows_prompts=name in may_prompt or login.destination in may_prompt,
+                allows_prompts=name in prompting_hosts or login.destination in prompting_hosts,
                 is_suspect=self._watchlist.is_suspect,
             )
             self.hosts[name] = Host(name, login, connection)
@@ -266,14 +267,9 @@ class Session:
         Hosts behind a ProxyCommand that we can't see through (an opaque proxy) go last and fewer at a time, because
         each of those logins may also log in to a jump host.
         """
-        opacity, _ = self.try_each(has_opaque_proxy, names)
-        plain_names = []
-        opaque_names = []
-        for name, has_opaque_hop in opacity.items():
-            if has_opaque_hop:
-                opaque_names.append(name)
-            else:
-                plain_names.append(name)
+        is_behind_opaque_proxy, _ = self.try_each(has_opaque_proxy, names)
+        plain_names = [name for name, is_behind in is_behind_opaque_proxy.items() if not is_behind]
+        opaque_names = [name for name, is_behind in is_behind_opaque_proxy.items() if is_behind]
 
         probes = self.each("logging in", _probe_quietly, plain_names, MAX_LOGINS)
         probes |= self.each("logging in", _probe_quietly, opaque_names, MAX_OPAQUE_LOGINS)
@@ -316,8 +312,9 @@ class Session:
                 with suppress(HostError):
                     host.try_sudo()
 
-        without_password = replace(host, root=Root.SUDO, uses_ticket=True)
-        if without_password.try_sudo().status != 0:
+        # Try it on a copy, so that the host stays as it is if the ticket isn't valid.
+        trial_host = replace(host, root=Root.SUDO, uses_ticket=True)
+        if trial_host.try_sudo().status != 0:
             return False
 
         host.root = Root.SUDO
@@ -446,11 +443,13 @@ def _probe_quietly(host: Host) -> process.Outcome:
         host.connection.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
         probe = host.probe(may_ask=False)
 
-    # The user's own ControlMaster comes last, since it may be stale, and proves nothing about new logins. A host has no
-    # `route` if it is this computer or ssh's configuration is unusable. `borrow` is false if no master can be used.
+    # The user's own ControlMaster comes last, since it may be stale, and proves nothing about new logins.
     with suppress(process.Unresponsive):
-        if probe.status == SSH_FAILED and host.route and host.connection.borrow():
-            return host.probe(may_ask=False)
+        # `route` lists the ssh hops to the host. It is empty for this computer, or if ssh's configuration is unusable.
+        if probe.status == SSH_FAILED and host.route:
+            has_borrowed_master = host.connection.borrow()
+            if has_borrowed_master:
+                return host.probe(may_ask=False)
     return probe
 
 
@@ -540,15 +539,19 @@ def uninterrupted() -> Iterator[None]:
 
 @contextmanager
 def open_session(passwords_file: str, trusted: Inventory) -> Iterator[Session]:
-    """Yield a new session. At the end, close its connections, and quote the reasons of the hosts that have failed."""
+    """Yield a new session. At the end, close its connections, and show the errors of the hosts that have failed.
+
+    `passwords_file` records which hosts share a sudo password. The `trusted` inventory only helps to explain why a
+    login has failed.
+    """
     directory = tempfile.mkdtemp(prefix="wesher-owner.", dir="/tmp")  # macOS's TMPDIR is too long for ssh's sockets
     session = Session(directory, Passwords(passwords_file), trusted)
     try:
         yield session
     finally:
         with uninterrupted():
-            session.has_ended.set()
-            process.cancelled.clear()
+            session.has_ended.set()  # stops the threads that renew sudo's ticket
+            process.cancelled.clear()  # after Ctrl-C, this flag would also stop the commands that close the connections
             session.disconnect()
             shutil.rmtree(directory, ignore_errors=True)
             for name, error in session.failures.items():

@@ -124,7 +124,7 @@ class Enrolment:
         new_hosts = [name for name in self.hosts if name not in mesh_facts]
 
         require_current_owners(mesh_nodes, inventory)
-        if not self.founder:
+        if not self.founder:  # an existing mesh needs a node that accepts our signatures
             signing.check_is_obeyed(mesh_nodes.values())
 
         # Set up the new hosts. The table of what they will be able to reach is shown only once: with the question about
@@ -142,20 +142,21 @@ class Enrolment:
             self._confirm_lost_logins(mesh_facts, new_hosts)
             self._start_and_join(joining, new_hosts, mesh_nodes)
 
+        # Check the hosts' settings, and warn where a host's own firewall closes a port that the file's rules open.
         facts = session.each("checking its settings", joining.check, self.hosts)
         session.require(self.hosts, "nothing was signed")
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
 
         # Approve the hosts, write their logins to the file, and wait until their tunnels work.
         signing.nodes = {**mesh_nodes, **census.list_running(facts)}
-        addresses = self._approve(signing, new_addresses)
+        addresses = self._queue_approvals(signing, new_addresses)
         signed = signing.sign(reach=reach_to_show_at_signing, yes=self.choices.yes)
         self.project.edit(write_logins({name: session.hosts[name].login for name in self.hosts}))
         signing.deliver(session, signed)
 
         await_tunnel = partial(_await_tunnel, is_alone=len(signing.nodes) == 1)
         for name in session.each("waiting for its first tunnel", await_tunnel, facts):
-            self._report(facts[name], addresses[name])
+            self._announce_node(facts[name], addresses[name])
         session.require(facts, "the approval is out, but the command has failed")
 
         # A guest could reach a new node's public address through an exit node, so the exit nodes must enforce the new
@@ -168,7 +169,7 @@ class Enrolment:
 
         has_added_this_computer = any(session.hosts[name].login.is_personal for name in new_hosts)
         if has_added_this_computer:
-            self._explain_bypasses(addresses)
+            self._suggest_logins_through_mesh(addresses)
 
     def _choose_addresses(self, signing: Signing, new_hosts: Iterable[str]) -> dict[str, Address]:
         """Return an overlay address for each new host.
@@ -180,7 +181,7 @@ class Enrolment:
         addresses: dict[str, Address] = {}
         for name in new_hosts:
             signing.ledger.check_name(name)
-            addresses[name] = signing.choose_address(name, addresses.values())
+            addresses[name] = signing.choose_address(name, reserved=addresses.values())
 
             node = signing.nodes.get(name)
             if node and node.owners and set(node.owners).isdisjoint(owner_keys):
@@ -197,7 +198,8 @@ class Enrolment:
         `reach` is the table of what the new hosts will be able to connect to, and is shown along with the settings.
         Raises CommandError if the user declines.
         """
-        updates = {name: NodeChange.between(Settings(), self.file.select(name)) for name in new_hosts}
+        defaults = Settings()
+        updates = {name: NodeChange.between(defaults, self.file.select(name)) for name in new_hosts}
         if not any(update.changes for update in updates.values()):
             return False
 
@@ -208,8 +210,11 @@ class Enrolment:
         return True
 
     def _confirm_missing_rules(self, new_hosts: Collection[str]) -> None:
-        """Ask the user about each new host that the file's access rules leave out, or about all if the file has guests
-        but no rules. Raises CommandError unless they want those hosts wide open."""
+        """Have the user confirm that a new host without access rules is to have every port open.
+
+        We ask if the file has rules for other nodes but none for that host, as after a typo, or if it has guests but no
+        rules at all. We don't ask about a host that was passed to --open. Raises CommandError unless the user agrees.
+        """
         hosts_without_rules = [name for name in new_hosts if self.file.overlooks(name)]
         problem = "the file has access rules, but none for"  # the names follow
         confirm_opening(hosts_without_rules, self.choices.may_open, problem, yes=self.choices.yes)
@@ -235,7 +240,7 @@ class Enrolment:
     def _confirm_lost_logins(self, mesh_facts: Mapping[str, Facts], new_hosts: Collection[str]) -> None:
         """Ask the user about each of our ssh logins that would stop working once the new hosts are nodes. That depends
         on the hosts' firewalls, so read those first."""
-        request = GetFacts(net=self.file.inventory.net)
+        request = GetFacts(net=self.file.inventory.net)  # asks what its firewall would let in from the overlay net
         facts = self.session.each("reading its firewall", lambda host: host.ask(request, Facts), self.hosts)
         self.session.require(self.hosts, "nothing was signed")
         confirm_lost_logins(self.file, self.session.hosts, {**mesh_facts, **facts}, new_hosts)
@@ -258,7 +263,7 @@ class Enrolment:
         session.each("joining", partial(joining.join, invitation=invitation), joiners)
         session.require(joiners, "nothing was signed")
 
-    def _approve(self, signing: Signing, new_addresses: Mapping[str, Address]) -> dict[str, Address]:
+    def _queue_approvals(self, signing: Signing, new_addresses: Mapping[str, Address]) -> dict[str, Address]:
         """Queue an approval for each host in `signing`, and return the overlay address of every node by its name.
 
         A new host is approved at its address in `new_addresses`. A host that is approved already keeps its address,
@@ -275,7 +280,7 @@ class Enrolment:
                 signing.approve_in_place(name, node)
         return addresses
 
-    def _report(self, facts: Facts, address: Address) -> None:
+    def _announce_node(self, facts: Facts, address: Address) -> None:
         """Say that a node is in the mesh, and what is left to do for it."""
         name = facts.name.raw
         node = require_running(facts)
@@ -283,7 +288,7 @@ class Enrolment:
         if not node.allow:
             message += f"; it has no access rules, so {effects.WIDE_OPEN} of it"
         terminal.show(message)
-        quote_unsigned({name: node})
+        quote_unsigned({name: node})  # warn if it admits some names without an approval
 
         guests = list(self.file.inventory.list_guests_of(name))
         is_rebuilt_hub = bool(guests) and facts.guest_interface is None
@@ -297,7 +302,7 @@ class Enrolment:
         elif list_drift(self.file, facts, clock.wall()):
             terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
 
-    def _explain_bypasses(self, addresses: Mapping[str, Address]) -> None:
+    def _suggest_logins_through_mesh(self, addresses: Mapping[str, Address]) -> None:
         """Now that this computer is a node, tell the user for which nodes `ssh NAME` still goes around the mesh."""
         remote_nodes = [name for name in addresses if not self.session.hosts[name].login.is_local]
         commands, _ = self.session.try_each(

@@ -107,8 +107,9 @@ class IdentityChange:
         notes: list[str] = []
         reach: list[terminal.Shown] = []
         if self.new_name != name:
+            # This raises if the new name would cut off an open connection, or may cut off one of our own logins.
             notes = check_rename(session, self.project.read(), name, self.new_name, other_nodes)
-            renamed_file = self.project.read_trusted(lambda editor: editor.rename(name, self.new_name))
+            renamed_file = self.project.read_trusted(edit=lambda editor: editor.rename(name, self.new_name))  # unsaved
             reach = describe_reach([self.new_name], renamed_file, facts, formerly=name)
 
         # Sign for both outcomes. Neither revocation goes into the owner's record before we know which one applies.
@@ -124,8 +125,9 @@ class IdentityChange:
             f"{name} stays in the mesh. An approval ties a key to one name and address, so it needs a new key. Only "
             "one revocation is used: that of the old key if the change works, or that of the new key if it is undone."
         )
+        # The extra line goes into the owner's record, so that a later run can finish this one if it is interrupted.
         statements = signing.sign(*notes, reach=reach, yes=yes, lines=[f"replacing {old_key} {new_key}"])
-        *statements_if_kept, statement_if_undone = statements  # they are in the order of the three calls above
+        *statements_if_kept, statement_if_undone = statements  # in the order of revoke, approve, revoke above
 
         # Let the node try its new identity, which it then keeps or undoes.
         request = ChangeIdentity(name=Name(self.new_name), address=self.address, statements=tuple(statements))

@@ -68,11 +68,11 @@ class Outage:
         return any(entry.address == address and entry.via in lost_nodes for entry in self.inventory.guests.values())
 
     def _is_lost_node(self, address: Address) -> bool:
-        """Return whether the address is an overlay address that one of the revoked nodes, or a revoked token's node,
-        may have."""
+        """Return whether this is an overlay address that may belong to a revoked node, or to a node that has joined
+        with a revoked token."""
         if self.inventory.net is None or address not in self.inventory.net:
             return False
-        # A node has its addresses among its `hosts`, and a token has the `ranges` in which its nodes get theirs.
+        # Each entry of `self.nodes` is a revoked node, with its addresses in `hosts`, or a token, with its `ranges`.
         return any(str(address) in node.hosts or any(address in net for net in node.ranges) for node in self.nodes)
 
 
@@ -86,7 +86,8 @@ def read_gateways(project: Project) -> dict[Network, set[str]]:
 
     gateways: dict[Network, set[str]] = {}
     for node in file.inventory.nodes:
-        for subnet in file.select_written(node).list_subnets("routes"):
+        settings = file.select_written(node)  # without what follows from its guests
+        for subnet in settings.list_subnets("routes"):
             gateways.setdefault(subnet, set()).add(node)
     return gateways
 
@@ -128,8 +129,8 @@ def warn_of_lost_relay(nodes: Mapping[str, Running], lost_nodes: Collection[str]
     """Warn if the `lost_nodes` include the last public node, which the nodes behind NAT or a firewall need as their
     relay.
 
-    There is no warning if only one node stays, or if the running `nodes` don't know whether one of the others is
-    public.
+    `lost_nodes` are names or patterns. There is no warning if only one node stays, or if the running `nodes` can't tell
+    whether some node that stays is public.
     """
     # For each node that is in the mesh or may come back: whether it is behind NAT or a firewall, or None if unknown.
     other_members = census.list_others(nodes.values(), known=nodes)

@@ -54,7 +54,8 @@ def read_all_facts(session: Session, inventory: Inventory, names: Collection[str
     while True:
         # Collect the names that the answers so far show to be alive. No node lists itself, so add the witnesses.
         nodes = census.list_running(facts)
-        alive = {member.name.raw for member in census.list_others(nodes.values(), ()) if member.state == "alive"}
+        all_members = census.list_others(nodes.values(), known=())
+        alive = {member.name.raw for member in all_members if member.state == "alive"}
         alive.update(name for name in witnesses if name in nodes)
 
         # A brief answer should have omitted exactly the alive nodes that it doesn't mention. One that omits nothing
@@ -68,10 +69,13 @@ def read_all_facts(session: Session, inventory: Inventory, names: Collection[str
         if not doubtful:
             return facts
 
-        # The next witnesses may settle the doubts about the others, so ask only a few at a time.
-        batch = doubtful[: max(witness_count, len(witnesses))]
-        witnesses.update(batch)
-        answers = session.each("reading its state", read, batch)
+        # A new witness may list the members that explain the other doubtful counts, so don't ask all at once. Each
+        # round may double the number of witnesses, which keeps the rounds few.
+        batch_size = max(witness_count, len(witnesses))
+        new_witnesses = doubtful[:batch_size]
+        witnesses.update(new_witnesses)  # so that `read` now asks them for a full answer
+        answers = session.each("reading its state", read, new_witnesses)
+        # Replace their brief answers, and drop any node that has failed this time.
         facts = {name: answers.get(name, node) for name, node in facts.items() if name not in session.failures}
 
 
@@ -180,7 +184,7 @@ def add_other_members(session: Session, fleet: Fleet) -> Fleet:
     asked = {state.name for state in fleet.members}
     members = list_members_without_login(fleet.inventory, fleet.running.values(), fleet.own.logins)
     others = [member for name, member in members.items() if name not in asked]
-    # `check_members` asks a waived member only once, instead of waiting for it to answer.
+    # Waive them all, as --allow-drift would, so that each is asked only once, and we don't wait for it to answer.
     states = check_members(session, fleet.file, fleet.running, others, waived=["*"])
     return replace(fleet, other_members=states)
 

@@ -52,25 +52,26 @@ def _make_finding(nodes: Sequence[Device], severity: Severity, text: str, *, is_
 def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
     """Return the findings, with the worst first, and give each node its level and notes.
 
-    `cut_short` are the nodes whose facts have exceeded the limits of limits.py.
+    `cut_short` are the nodes that have reported more than limits.py lets one node put on the page.
     """
     findings = list(_judge_endpoints(mesh))
     findings += _find_broken_tunnels(mesh)
 
     down_names = _list_unexpectedly_down(mesh)
     for report in report_nodes(mesh.fleet):
-        findings += _judge_login(mesh, report, down_names)
-    findings += _judge_members(mesh, down_names)
+        findings += _judge_node_with_login(mesh, report, down_names)
+    findings += _judge_nodes_without_login(mesh, down_names)
 
     findings += _find_stray_guests(mesh)
     for name in sorted(cut_short):
         findings.append(_make_finding([mesh.nodes[name]], Severity.WARNING, _CUT_SHORT))
 
-    # Each note goes to the front, so going backwards leaves the notes in the order of the findings.
+    # Copy each finding into the notes of its nodes, and raise their levels to match. Each note goes to the front, so
+    # going backwards leaves the notes in the order of the findings.
     for finding in reversed(findings):
         condition = CONDITIONS[finding.severity]
         for node in mesh.list_subjects(finding):
-            if not finding.is_quoted:  # a quote is among its notes already
+            if not finding.is_quoted:  # a finding in the node's own words is among its notes already
                 node.notes.insert(0, finding.text)
             if condition > Condition.NOTE and condition > node.level:
                 node.level = condition
@@ -97,7 +98,8 @@ def _list_unexpectedly_down(mesh: Mesh) -> set[str]:
     departed_names = set()
     for state in mesh.fleet.members:
         name = state.member.name.raw
-        has_departed = not state.member.is_expected  # it is neither in the mesh, nor going to come back by itself
+        # A member is expected if it is in the mesh or may come back by itself, and not if it has left or is unknown.
+        has_departed = not state.member.is_expected
         is_hub = name in mesh.fleet.endpoints
         if has_departed and not is_hub:
             departed_names.add(name)
@@ -160,7 +162,7 @@ def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
         yield _make_finding([mesh.nodes[via]], Severity.NOTE, f"its {noun} {names}: {verdict}")
 
 
-def _list_broken(node: Device) -> list[Device]:
+def _list_broken_peers(node: Device) -> list[Device]:
     """Return the peers to which the node's tunnels are broken."""
     if BROKEN not in node.paths.values():  # the usual case, and much quicker to detect
         return []
@@ -178,11 +180,11 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
     if has_public_node and are_only_hidden_nodes_up:
         return
 
-    most_broken_first = sorted(mesh.up, key=lambda node: -len(_list_broken(node)))
+    most_broken_first = sorted(mesh.up, key=lambda node: -len(_list_broken_peers(node)))
     earlier_nodes: set[Device] = set()
     for node in most_broken_first:
         # A broken tunnel to an earlier node is in that node's finding already.
-        peers = [peer for peer in _list_broken(node) if peer not in earlier_nodes]
+        peers = [peer for peer in _list_broken_peers(node) if peer not in earlier_nodes]
         if len(peers) == 1:
             yield _make_finding(
                 [node, peers[0]], Severity.WARNING, f"the tunnel between {node} and {peers[0]} is broken"
@@ -192,7 +194,7 @@ def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
         earlier_nodes.add(node)
 
 
-def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
+def _judge_nodes_without_login(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
     """Yield the findings about the nodes that have no login. `down_names` are the nodes whose absence is a problem,
     which excludes a member that has simply left the mesh."""
     for state, report in zip(mesh.fleet.members, report_members(mesh.fleet), strict=True):
@@ -208,7 +210,7 @@ def _judge_members(mesh: Mesh, down_names: set[str]) -> Iterator[Finding]:
         yield from _judge_settings(node, report)
 
 
-def _judge_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterator[Finding]:
+def _judge_node_with_login(mesh: Mesh, report: NodeReport, down_names: set[str]) -> Iterator[Finding]:
     """Yield the findings about a node that has a login, and add what it has said to its notes.
 
     `down_names` are the nodes that are down. They have findings of their own, so complaints about them are left out.
@@ -252,7 +254,7 @@ def _quote_complaints(mesh: Mesh, node: Device, report: NodeReport, down_names: 
     A problem is left out if it is only about peers that are down or have broken tunnels, which other findings cover.
     """
     peers_by_problem = find_subjects(mesh.fleet, report.name)
-    covered_names = down_names | {peer.name for peer in _list_broken(node)}
+    covered_names = down_names | {peer.name for peer in _list_broken_peers(node)}
 
     quotes = []
     for text in dict.fromkeys((*report.problems, *report.warnings)):  # without repetitions

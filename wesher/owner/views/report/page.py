@@ -24,7 +24,7 @@ from wesher.version import VERSION
 def render(fleet: Fleet, cut_short: Collection[str] = ()) -> Iterator[str]:
     """Yield the page in pieces. It is all ASCII, so it doesn't depend on the locale.
 
-    `cut_short` are the nodes whose facts have exceeded the limits of limits.py.
+    `cut_short` are the nodes that have reported more than limits.py lets one node put on the page.
     """
     import jinja2  # noqa: PLC0415 - would slow down every other command
 
@@ -37,7 +37,8 @@ def render(fleet: Fleet, cut_short: Collection[str] = ()) -> Iterator[str]:
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
-        finalize=lambda value: adapt_commands(value) if type(value) is str else value,  # Markup is left alone
+        # Add the user's --file and --key to the commands that the page suggests. Markup, a subclass, is left alone.
+        finalize=lambda value: adapt_commands(value) if type(value) is str else value,
     )
     templates.filters |= {"abbreviate": abbreviate_list, "shorten": shorten, "by_path": _group_by_path}
 
