@@ -57,10 +57,11 @@ def exchange(
     exited. That happens when ssh leaves a master connection running in the background.
 
     By default, the program is detached from our terminal. With `may_ask`, it can prompt the user there. With
-    `in_background`, it keeps the terminal, but as a background job. With `shows_errors`, its stderr goes straight to
-    the terminal.
+    `in_background`, it keeps the terminal as a background job, which sudo needs to find its cached authentication. With
+    `shows_errors`, its stderr goes straight to the terminal.
 
-    Raises Unresponsive if it takes too long, prints too much or is `cancelled`, and OSError if it can't be started.
+    Raises Unresponsive if it takes too long, prints too much or the event `cancelled` is set. Raises OSError if it
+    can't be started.
     """
     if shows_errors:
         command = [*_WITH_STDERR_ON_TERMINAL, *command]

@@ -132,7 +132,7 @@ class HubChange:
                 has_names=old.has_names and (new.has_names or new.has_exit),  # an exit implies names
                 has_exit=old.has_exit and new.has_exit,
             )
-            if self.facts.can_expire_guests:
+            if self.facts.can_expire_guests:  # that takes a recent nftables and kernel
                 guest = replace(guest, expires_at=choose_earlier(old.expires_at, new.expires_at))
             staying.append(guest)
         return staying
@@ -141,10 +141,11 @@ class HubChange:
     def connected(self) -> list[Guest]:
         """The guests that the hub may admit before the nodes have their new settings.
 
-        Normally these are all the `staying` guests, which keep their tunnels during the rollout. But if the hub's
-        interface isn't reported as up, as after an interrupted change, only those that have had a handshake on it
-        count. Any other may be cut off at present, and admitting it before the settings have changed would give it its
-        old rights back.
+        Normally these are all the `staying` guests, which keep their tunnels during the rollout.
+
+        After an interrupted change, the hub's interface may not be reported as up. A guest without a handshake may then
+        be cut off at present. It is left out, because the nodes still have their old rules, and so admitting it now
+        would give it its old rights back.
         """
         interface = self.facts.guest_interface
         if interface and interface.is_up:
@@ -194,9 +195,12 @@ class HubChange:
                 yield from self._describe_update(old, new)
 
     def _describe_move(self, old: Guest, name: str, entry: GuestEntry) -> Iterator[GuestChange]:
-        """Yield the lines of a plan for a guest that this node serves, and that the file gives to another hub."""
-        is_unchanged = self._keeps_configuration(old, name)
-        yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=not is_unchanged)
+        """Yield the lines of a plan for a guest that this node serves, and that the file gives to another hub.
+
+        `name` and `entry` are the guest's name and section in the file, and `entry.via` is its new hub.
+        """
+        needs_new_config = not self._keeps_configuration(old, name)  # whether the app on the device must be edited
+        yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=needs_new_config)
         if old.expires_at != entry.expires_at:
             yield GuestChange(self.node, name, _describe_new_expiry(old, to_guest(name, entry)))
 
@@ -278,13 +282,13 @@ class HubChange:
 
         if not present.is_up:
             return _Difference(f"serves {place} again")
-        if not present.is_from_file:
+        if not present.is_from_file:  # it was set up by hand, and the file now takes it over
             return _Difference(f"serves {place} from the file")
 
         # A guest that uses this node as its exit to the internet must not reach the node's own public addresses. Behind
         # NAT, those are the router's, and can change at any time.
         if any(guest.has_exit for guest in self.facts.guests):
-            hosts = [wanted.host]
+            hosts = [wanted.host]  # where the guests' devices connect to
             if self.facts.running and self.facts.running.advertised_address:
                 hosts.append(str(self.facts.running.advertised_address))
             for host in hosts:

@@ -11,7 +11,8 @@ is interrupted, no device has more rights than it had before or will have afterw
 
 A `HubChange` compares what a hub serves now, in its `facts`, with the request `wanted`, which would make it serve what
 the file says. Its `staying` guests keep their tunnels throughout the rollout, and have only the rights that they have
-both before and afterwards. The `connected` guests are the staying ones that can connect right now.
+both before and afterwards. The `connected` guests are the staying ones that can connect right now. A guest is *spared*
+if one of our own logins runs through it, and then loses nothing in the step `withdraw`.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def record_guests(plan: Plan) -> Step:
     history = plan.fleet.guest_history
     requests: dict[str, list[object]] = {}
     for name, facts in plan.fleet.facts.items():
-        if facts.is_container:
+        if facts.is_container:  # a container keeps no such record
             continue
         missed_revocations = history.find_missed_revocations(facts, plan.file.inventory)
         if missed_revocations.keys or missed_revocations.addresses:
@@ -103,8 +104,9 @@ def restrict_exits(exits: Mapping[str, ExitChange]) -> Step:
 def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
     """Return, by hub, the request that starts or stops its interface for guests before the settings change.
 
-    A hub starts its interface if the new settings are going to advertise its guests' network. A node that is no longer
-    a hub stops its interface if the new settings are going to route that network to another hub.
+    A hub starts its interface, because the new settings advertise its guests' network. It doesn't if the interface is
+    up already, or if it still routes that network to a former hub. A node that is no longer a hub only stops its
+    interface this early if the file gives its network to another hub. An interface made by hand is left alone.
     """
     guest_nets = [served.net for served in plan.file.inventory.guest_nets.values()]
     requests = {}
@@ -117,7 +119,7 @@ def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
         if net is None:
             # The node is to stop serving. That can wait, unless another one takes over its network.
             if interface and any(interface.net.overlaps(other) for other in guest_nets):
-                requests[name] = hub.wanted
+                requests[name] = hub.wanted  # a request without a `net` stops the interface
             continue
 
         is_started = interface is not None and interface.is_up and interface.net == net
@@ -134,8 +136,8 @@ def prepare_hubs(plan: Plan) -> dict[str, ServeGuests]:
 def configure_node(plan: Plan, name: str, *, may_open: bool) -> Apply:
     """Return the request that gives a node its settings.
 
-    The `digest` from the node's review makes it refuse if its settings have changed since. `may_open` is the user's
-    consent to leaving all its ports open.
+    The node has reviewed the same request when the plan was made, and answered with a `digest`. Sending that back makes
+    it refuse if its settings have changed since. `may_open` is the user's consent to leaving all its ports open.
     """
     request = plan.requests[name]
     return Apply(

@@ -38,7 +38,8 @@ def apply_file(
     with project.open_session() as session:
         rollout = None
         try:
-            rollout = Rollout.prepare(project, session, file, selection, Scope(cut_off=cut_off, released=may_open))
+            scope = Scope(cut_off=cut_off, released=may_open)  # `released` is for the addresses in --open
+            rollout = Rollout.prepare(project, session, file, selection, scope)
             nodes_losing_their_rules = rollout.confirm(may_open, yes=yes)
             rollout.carry_out(nodes_losing_their_rules)
             rollout.keys.keep_copies(file.inventory, rollout.facts)  # back up the hubs' guest-keys on this computer

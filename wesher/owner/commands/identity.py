@@ -36,7 +36,7 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
         raise CommandError(f"the mesh file already has a node {new_name}; choose another name, or remove that node")
 
     # Try the edit in memory, so that we stop before changing the node if the file can't take it.
-    project.read_trusted(_make_identity_edit(name, new_name, address, login))
+    project.read_trusted(edit=_make_identity_edit(name, new_name, address, login))
     if inventory.owners:
         check_is_owner(project.key, inventory)
 
@@ -49,6 +49,7 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
             raise CommandError(f"{name} has an owner, but the mesh file has none; first run: wesher-owner init")
 
         change = IdentityChange(project, session, inventory, host, before, new_name, address)
+        # `run_signed` also sets `change.address` to the address in the new certificate, even if the user gave none.
         after = change.run_signed(yes=yes) if inventory.owners else change.run_unsigned()
         new_login = _choose_new_login(change, after)
         # We record by ssh destination which hosts share a sudo password, so update that record too.

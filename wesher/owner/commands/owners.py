@@ -117,8 +117,9 @@ def add_owner(project: Project, word: str, *, yes: bool) -> None:
     Raises CommandError if the user declines, or if such a node can't be changed."""
     new_owner = _read_key(project, word)
     require_net(project.read_trusted().inventory)
-    write_owner = partial(Editor.add_owner, owner=new_owner)
-    inventory = project.read_trusted(write_owner).inventory
+    add_to_file = partial(Editor.add_owner, owner=new_owner)
+    # This only previews the edit in memory. The file is written once the user has confirmed.
+    inventory = project.read_trusted(edit=add_to_file).inventory
 
     with project.open_session() as session:
         nodes = census.list_running(survey_mesh(session, inventory))
@@ -134,7 +135,7 @@ def add_owner(project: Project, word: str, *, yes: bool) -> None:
             ]
         terminal.confirm("Add this owner?", *lines, is_given=yes, no="nothing was changed")
 
-        project.edit(write_owner)
+        project.edit(add_to_file)
         with noting("Not all nodes have the new owner yet. Run the same command again."):
             nodes = add_to_nodes(session, nodes, new_owner.key)
 
@@ -175,16 +176,17 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
         nodes = census.list_running(survey_mesh(session, inventory))
         leaver = _find_owner([*inventory.owners, *census.list_other_owners(nodes.values(), inventory)], word)
         drop_leaver = partial(Editor.drop_owner, key=leaver.key)
-        new_inventory = project.read_trusted(drop_leaver).inventory
+        new_inventory = project.read_trusted(edit=drop_leaver).inventory  # a preview; the file is written last
 
-        # Sign again what only the leaver has signed. `lapsing` are the approvals that can't safely be renewed.
+        # Collect in `signing` the revocations and approvals that only the leaver has signed, to sign them with our key.
+        # `lapsing` are the approvals that can't safely be renewed, because no login confirms their keys.
         signing = open_succession(project.key, leaver, new_inventory, nodes)
         leavers_statements = Statements(pool_statements(nodes.values(), [leaver.key], signing.ledger.net))
         revoke_again(signing, leaver, leavers_statements)
         lapsing = approve_again(signing, leavers_statements)
 
         losses = list(_describe_lapsing_approvals(signing, lapsing, leavers_statements))
-        losses += _describe_unreachable_members(nodes, leaver, new_inventory)
+        losses += _describe_unchangeable_members(nodes, leaver, new_inventory)
         warnings = _list_unsigned_warnings(nodes)
         question = f"Remove the owner {leaver}?"
         terminal.confirm(question, *losses, warnings=warnings, is_given=yes, no="nothing was changed")
@@ -196,12 +198,12 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
 
         with noting("The removed key may still be an owner. Run the same command again."):
             signing.deliver(session, signed)
-            session.require(nodes, "stopped")
+            session.require(nodes, consequence="stopped")
             nodes = drop_from_nodes(session, nodes, leaver.key)
 
     project.edit(drop_leaver)
     terminal.show(f"{leaver} is no longer an owner of {abbreviate_list(list(nodes))}. Remove their ssh access too.")
-    terminal.show(*recommend_new_key(new_inventory, new_inventory.guest_nets, "The removed owner"))
+    terminal.show(*recommend_new_key(new_inventory, new_inventory.guest_nets, holder="The removed owner"))
     _report_remaining_work(
         nodes, new_inventory, format_removal_arguments(leaver.key), command=f"remove {leaver.fingerprint}"
     )
@@ -247,11 +249,14 @@ def _describe_lapsing_approvals(
         yield f"Their tokens stop working, along with the nodes that these have admitted: {', '.join(patterns)}"
 
 
-def _describe_unreachable_members(
+def _describe_unchangeable_members(
     nodes: Mapping[str, Running], leaver: OwnerEntry, inventory: Inventory
 ) -> Iterator[str]:
     """Yield the warnings about the members that we haven't logged in to, and whose owners we therefore can't change.
-    They keep trusting the `leaver`, the owner who is being removed, and may lose their tunnels."""
+
+    They keep trusting the `leaver`, the owner who is being removed. A member whose certificate the leaver has signed
+    may also lose its tunnels, because the other nodes stop accepting that certificate.
+    """
     missed = _list_unchangeable(nodes, inventory)
     if missed:
         yield f"These members cannot be updated, and keep obeying the removed key if they have it: {', '.join(missed)}"
@@ -277,7 +282,8 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
     with project.open_session() as session:
         excluded = inventory.nodes.keys() - chosen.keys()
         # A thief may be waiting on an `excluded` node, so don't connect to or through its host.
-        session.avoid(list_suspects(inventory, project.key.read_record(net), excluded))
+        excluded_hosts = list_suspects(inventory, project.key.read_record(net), excluded)
+        session.avoid(excluded_hosts)
         session.log_in(chosen)
         # `log_in` has skipped the logins that may lead to or through an `excluded` node. Let the user allow them.
         session.ask_for_left_out(chosen)
@@ -285,7 +291,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         _confirm_replacement(nodes, inventory, yes=yes)
 
         # Add the new owner next to the old ones, sign everything again with its key, and only then drop the old ones.
-        new_key = project.key.successor
+        new_key = project.key.successor  # it lives at FILE.new until `_save_replacement` moves it into place
         new_owner = _create_new_owner_key(new_key)
         former_statements = Statements(pool_statements(nodes.values(), inventory.owner_keys, net))
         with (
@@ -295,12 +301,12 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
             add_as_first_owner(session, nodes, new_owner.key)
             new_inventory = replace(inventory, owners=[new_owner])
             signing = Signing.open(new_key, new_inventory, stepwise.survey_all(session, nodes))
-            sign_anew(signing, project.key, former_statements)
+            sign_anew(signing, old_key=project.key, former_statements=former_statements)
             signing.deliver(session, signing.sign(yes=yes))
 
             wanted_owners = dict.fromkeys(nodes, (new_owner.key,))
-            handed_over = hand_over(session, wanted_owners)
-            stepwise.check_closed(handed_over)  # no node may admit everyone who has the cluster key
+            nodes_afterwards = hand_over(session, wanted_owners)  # this drops the old owners
+            stepwise.check_closed(nodes_afterwards)  # no node may admit everyone who has the cluster key
 
         _save_replacement(project, new_key, new_owner, locked_out=inventory.nodes.keys() - nodes.keys())
         terminal.show(
@@ -311,10 +317,10 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         )
 
         # This computer's backups of the hubs' guest-keys only open with the old owner key, so fetch the keys again.
-        inventory = project.trust_file.read()
+        inventory = project.trust_file.read()  # the trusted copy, which the edit has just updated
         hub_facts, _ = session.try_each(read_roots_facts, [name for name in inventory.guest_nets if name in nodes])
         GuestKeys(session, KeyCopies.find(project.key, inventory)).keep_copies(inventory, hub_facts)
-        terminal.show(*recommend_new_key(inventory, inventory.guest_nets, "Whoever has the old owner key"))
+        terminal.show(*recommend_new_key(inventory, inventory.guest_nets, holder="Whoever has the old owner key"))
 
         # Last, check that the nodes see each other as approved by the new owner.
         stepwise.require_contact(session, nodes, [new_owner.key])
@@ -384,7 +390,7 @@ def _create_new_owner_key(key: OwnerKey) -> OwnerEntry:
             "Did you create this key, and has no one else had access to it?",
             "A new key already exists. An interrupted run may have left it, or an attacker may have planted it.",
             f"{key.path}, {key.read_public().fingerprint}, from {created}",
-            option="",
+            option="",  # no option, not even --yes, answers this question in advance
             no=f"remove {key.path}*, and try again",
         )
     elif os.path.lexists(f"{key.path}.signed"):  # a new key starts with an empty record

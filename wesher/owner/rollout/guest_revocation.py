@@ -64,7 +64,7 @@ class GuestRevocation:
             # With the keys in the user's own record, their next `apply` tells any node that misses this now.
             lines = [f"revoked-guest {encode_key(key)}" for key in retirement.keys]
             try:
-                if self.inventory.net:
+                if self.inventory.net:  # the record tells meshes apart by their overlay nets
                     owner_key.add_to_record(self.inventory.net, lines)
             except CommandError:
                 terminal.warn(f"cannot write {owner_key.path}.signed, so only the nodes will remember this")
@@ -116,16 +116,17 @@ class GuestRevocation:
     def _retire(self, retirement: RetireGuests) -> list[str]:
         """Have the nodes record the guests as revoked, and return the nodes that have confirmed it.
 
-        Every node gets the keys and addresses in `retirement`. That leaves out a key for which we only have one hub's
-        doubtful report, so each hub also gets the keys of its own guests that are being revoked. A node that fails is
-        set aside in the session.
+        Every node gets the keys and addresses in `retirement`, apart from containers, which keep no such record.
+        `retirement` lacks any key that we only know from a hub's implausible report. That hub must still cut the guest
+        off, so each hub also gets the keys of its own revoked guests. A node that fails is set aside in the session.
         """
 
         def send(host: Host) -> Done:
             facts = self.facts[host.name]
             reports_guests = facts.guest_interface is not None or bool(facts.guests)
             if not reports_guests:
-                # The file may name the wrong systemd unit, which would confirm while the real one serves the guests.
+                # A host can run several meshes. If the login leads to the wrong one, that wesher would confirm the
+                # revocation while the right one goes on serving the guests.
                 check_mesh(host, facts, self.inventory)
 
             keys = set(retirement.keys)
@@ -188,10 +189,11 @@ class GuestRevocation:
 
     def _is_confirmed(self, served: ServedGuest, confirmed: Collection[str]) -> bool:
         """Return whether the guest's serving node has confirmed the revocation. If we don't know which one that is,
-        every node outside a container must have confirmed it, since any of them could be serving the guest."""
+        every node that could be serving the guest must have confirmed it. Only a node in a container can't be a hub."""
         if served.via:
             return served.via in confirmed
         logins = self.inventory.logins
+        # A `wrapper` is a command such as `docker exec`, which leads into the node's container.
         possible_hubs = [name for name in self.session.hosts if name in logins and not logins[name].wrapper]
         return all(name in confirmed for name in possible_hubs)
 
@@ -203,6 +205,7 @@ class GuestRevocation:
         user has named in --cut-off (`cut_off`).
         """
         session = self.session
+        # The fleet is only for the guard. We start from each node's saved settings, so the file needs no sections.
         fleet = Fleet(file=MeshFile(self.inventory, sections=()), now=clock.wall(), facts=self.facts)
         guard = LockoutGuard(add_paths(session, fleet), cut_off)  # it needs the addresses that our logins run between
         names = self.list_names()

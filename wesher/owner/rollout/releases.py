@@ -91,7 +91,7 @@ class Release:
 
         content = io.BytesIO()
         with terminal.step("this computer", "packing its wesher"):
-            write_installer(directory, "", content)
+            write_installer(directory, token="", output=content)  # without a token, it installs but doesn't join
         architecture = _ARCHITECTURES[os.uname().machine.encode()]
         return cls(os.path.basename(directory), {f"{architecture}.run": content.getvalue()})
 
@@ -112,10 +112,12 @@ class Release:
         installer = self.files.get(f"{architecture}.run")
 
         if package:
-            manager = wrap_in_retries(_MANAGERS[package_format])
-            host.run_ok(["sh", "-ec", _INSTALL_PACKAGE, package_format, *manager], package, UPLOAD_TIMEOUT_S)
+            # The script saves its input, the `package`, as wesher.deb or wesher.rpm, and runs `install_command` on it.
+            install_command = wrap_in_retries(_MANAGERS[package_format])
+            words = ["sh", "-ec", _INSTALL_PACKAGE, package_format, *install_command]
+            host.run_ok(words, package, UPLOAD_TIMEOUT_S)
         elif installer:
-            host.run_ok(["sh"], installer, UPLOAD_TIMEOUT_S)
+            host.run_ok(["sh"], installer, UPLOAD_TIMEOUT_S)  # a .run file is a shell script
         else:
             raise HostError(f"it needs: --release wesher-{self.version}-{architecture}.run")
 
@@ -153,7 +155,7 @@ def fetch_installer(member: Host) -> bytes:
     Raises HostError if the member sends none.
     """
     done = member.run(["wesher", "invite", "--installer"], b"", CHANGE_TIMEOUT_S, _MAX_INSTALLER_BYTES)
-    start = done.output.find(b"#!/bin/sh\n")  # after any greeting
+    start = done.output.find(b"#!/bin/sh\n")  # skip whatever the login has printed before the script
     if done.status or start < 0:
         raise member.explain(done, "it has sent no installer")
     return re.sub(rb"\ntoken=\S*", b"\ntoken=", done.output[start:], count=1)

@@ -9,6 +9,8 @@ If the plan has an obstacle, or a node fails on the way, the rollout falls back 
 and fails afterwards. That fallback is called *closing*, and its counterpart for the guests is the *withdrawal*, with
 which every rollout begins.
 
+A rollout *may fall back* in this way unless its command rules that out, as `guest add` does.
+
 The *chosen* nodes are the selected ones that have a login. An *exit* is a hub that carries its guests' Internet
 traffic, and has a filter that limits what they reach at the nodes' public addresses.
 """
@@ -78,7 +80,9 @@ class Rollout:
         """
         # The nodes that weren't chosen are needed too, because the change may break their tunnels.
         session.log_in(list_logins(file.inventory))
-        if scope.may_fall_back:  # we can take access away on any node that has let us in, even if it has failed since
+        # A host can let us in and fail nonetheless. If we may fall back, it stays in the plan, since root can still
+        # take access away there.
+        if scope.may_fall_back:
             reached = [name for name in selection.chosen if name in session.hosts and session.hosts[name].is_logged_in]
         else:
             reached = [name for name in selection.chosen if name not in session.failures]
@@ -87,6 +91,7 @@ class Rollout:
 
         plan = make_plan(project, session, file, selection, reached, scope)
         rollout = cls(session, selection, plan, GuestKeys(session, KeyCopies.find(project.key, file.inventory)))
+        # `make_plan` has had each node review its change, and has added those that object to `session.failures`.
         if failed := [name for name in reached if name in session.failures]:
             rollout.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
         # `waiting` are the hubs that can't get their guest-key. A rollout that may fall back goes ahead regardless,
@@ -146,6 +151,8 @@ class Rollout:
         to apply just the parts of the file that take access away.
         """
         plan = self.plan
+        # The `opened` nodes lose their access rules, so every peer can reach all their ports. Other nodes may become
+        # just as open to guests. `settable` are the nodes whose settings differ from the file and can be changed.
         opened = [name for name in plan.settable if plan.nodes[name].turns_filtering_off]
         opened_to_guests = [name for name, node in plan.nodes.items() if node.opens_to_guests and name not in opened]
 
@@ -272,12 +279,14 @@ class Rollout:
         else:
             error.add_note("Nothing was changed.")
 
-        # Go on even with nothing to take away, because the last step also reports which nodes may still allow too much.
-        self._close_and_raise(error, closing, self._withdraw_guest_rights())
+        # Go on even with nothing to take away, because `_close_and_raise` also reports which nodes may allow too much.
+        withdrawal = self._withdraw_guest_rights()
+        self._close_and_raise(error, closing, withdrawal)
 
     def _plan_closing(self) -> Closing:
         """Plan the fallback, which only takes access away, for the chosen nodes that haven't got their new settings."""
-        closing = Closing(self.session, self.plan.guard, partial(predict_settings, self.plan.file))
+        predict_wanted_settings = partial(predict_settings, self.plan.file)  # takes a node's facts
+        closing = Closing(self.session, self.plan.guard, predict_wanted_settings)  # the guard protects our logins
         pending = [name for name in self.selection.chosen if name in self.facts and name not in self.applied]
         closing.plan(self.facts[name] for name in pending)
         return closing

@@ -38,18 +38,18 @@ class Trials:
         local = [name for name in self.plan.settable if session.hosts[name].login.is_local]
         remote = [name for name in self.plan.settable if name not in local]
 
-        # Nodes of equal rank form a stage, and no node may be changed ahead of an earlier stage. A turn must also spare
-        # one node of each redundant group, such as the relays. A node that has gone offline (`watch.absent`) can't be
-        # that one, so each turn is only chosen once the previous turn is over.
+        # The gateways of new subnets go first, and then the hubs (`_rank`). Nodes of equal rank form a stage, and no
+        # node may be changed ahead of an earlier stage. Of nodes that stand in for each other, such as the relays, one
+        # must stay in service during each turn. Only an online node can do that, so we choose one turn at a time.
         waiting = sorted(remote, key=self._rank)
         turn_count = 0
         while waiting:
             stages = [list(stage) for _, stage in groupby(waiting, key=self._rank)]
             online_nodes = [self.plan.fleet.facts[name] for name in remote if name not in watch.absent]
-            turn = choose_turn(stages, list_redundant_groups(online_nodes), turn_count)
+            turn = choose_turn(stages, list_redundant_groups(online_nodes), number=turn_count)  # later turns are bigger
             waiting = [name for name in waiting if name not in turn]
-            if present := watch.leave_out_absent(turn):
-                self._take_turn(present, watch)
+            if still_online := watch.leave_out_absent(turn):
+                self._take_turn(still_online, watch)
                 turn_count += 1
 
         if local:  # this computer may be the way to the others, so it is last
@@ -73,7 +73,7 @@ class Trials:
         (`losses`), the failed nodes get the settings again.
         """
         self._send_settings(turn)
-        losses = watch.await_recovery(turn, self.applied)
+        losses = watch.await_recovery(turn, changed=self.applied)
 
         for _ in range(MAX_RETRIES):
             failed = [name for name in turn if name in self.session.failures]
@@ -82,7 +82,7 @@ class Trials:
             for name in failed:
                 del self.session.failures[name]
             self._send_settings(failed)
-            losses = watch.await_recovery(turn, self.applied)
+            losses = watch.await_recovery(turn, changed=self.applied)
 
         with reporting_losses(losses):  # if this raises, also show which tunnels were lost
             self.session.require(turn, "apply has stopped")

@@ -23,7 +23,16 @@ MAX_RETRIES: Final = 2
 
 
 def read_tunnels(host: Host) -> Tunnels:
-    """Have a node test its tunnels. This is a step of `wesher upgrade`, which every release has. Raises HostError."""
+    """Have a node test its tunnels, and return the result. Raises HostError if the command fails.
+
+    Nothing is upgraded. We only borrow the test from `wesher upgrade`, because every release has that. It prints lines
+    of the form `upgrade KIND PEER`, where KIND is one of these:
+
+        tunnel        the peer has answered
+        gone          it has left or been revoked
+        independent   its tunnel needs no third node
+        relayed       its tunnel goes through a relay, whose name follows PEER
+    """
     output = host.run_ok(["wesher", "upgrade", "tunnels"], timeout_s=TEST_TIMEOUT_S).output.decode("latin-1")
 
     def find_names(kind: str) -> set[str]:
@@ -65,6 +74,7 @@ class TunnelWatch:
         with terminal.step(abbreviate_list(observers), "testing the tunnels"):
             survey = watch._survey(observers)
         watch._set_baseline(survey)
+        # A node that ssh can't reach only counts as offline if no other node reaches it through a tunnel either.
         watch.absent.update(name for name in survey.unreachable if not survey.has_sign_of(name))
         return watch
 
@@ -99,6 +109,7 @@ class TunnelWatch:
         if losses.may_be_due_to_change:
             return losses
 
+        # At most, some nodes are `asleep`: they have vanished, but not because of the change. Stop expecting them.
         self._set_baseline(survey)
         self.absent.update(losses.asleep)
         for name in losses.asleep:
@@ -119,7 +130,10 @@ class TunnelWatch:
 
 @contextmanager
 def reporting_losses(losses: Losses) -> Iterator[None]:
-    """If the block raises CommandError, quote what each node has lost, and add which nodes may just be asleep."""
+    """Explain a CommandError that the block raises, by showing which nodes have lost tunnels or stopped answering.
+
+    The error also gets a note about the `doubtful` nodes, which have vanished and may be either asleep or cut off.
+    """
     try:
         yield
     except CommandError as error:

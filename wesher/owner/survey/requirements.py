@@ -31,14 +31,15 @@ def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -
 
     An old checkout or a reverted commit can list an owner who has since been removed, and `trust` wouldn't catch that.
     So each owner in the file must be an owner of every node: a single node may be the only one to know of the removal.
-    Conversely, an owner who is missing from the file is only an error if every node has that owner.
+    Conversely, an owner who is missing from the file is only an error if every node has that owner. Nodes without any
+    owner are ignored.
     """
     owned_nodes = {name: node for name, node in nodes.items() if node.owners}
     owners_not_in_file = list_other_owners(owned_nodes.values(), inventory)
-    # The cases differ in what they report: the differences in both directions, or only the owners that nodes lack.
-    if list_unanimous_owners(owners_not_in_file, owned_nodes.values()):
-        differences = list(compare_owners(owned_nodes, inventory))
+    file_lacks_common_owner = bool(list_unanimous_owners(owners_not_in_file, owned_nodes.values()))
+    if file_lacks_common_owner:
+        differences = list(compare_owners(owned_nodes, inventory))  # the owners that either side lacks
     else:
-        differences = list(describe_missing_owners(owned_nodes, inventory))
+        differences = list(describe_missing_owners(owned_nodes, inventory))  # only the file's owners that a node lacks
     if differences:
         raise CommandError(differences[0])

@@ -137,12 +137,13 @@ class AccessView:
         """
         self._destinations.append(destination)
         # If a hub has failed, its guests are missing, and a port could wrongly be called closed.
-        knows_all_guests = self._fleet.failures.keys().isdisjoint(self._fleet.inventory.guest_nets)
+        hubs = self._fleet.inventory.guest_nets.keys()
+        knows_all_guests = hubs.isdisjoint(self._fleet.failures)
 
         added: list[Permission] = []
         for port in ports:
             permissions = list(self._list_permissions(destination, port))
-            added += [permission for permission in permissions if permission not in added]
+            added += [permission for permission in permissions if permission not in added]  # ports may share a rule
             if port is not None and knows_all_guests:
                 self._answers.append(self._describe_port(destination, port, permissions))
                 self._answers += self._exits.describe_port(destination.names, port)
@@ -152,12 +153,12 @@ class AccessView:
         """Yield a row of the table for each of the destination's rules.
 
         Given a `port`, only the rules that open it on the node itself are included. With --from, a rule is left out if
-        it names none of the selected devices.
+        it names none of the selected devices. Without either, a node that admits nobody gets a row that says so.
         """
         policy = destination.policy
         node = destination.nodes[0]  # it stands for all of them, since they share the policy
-        if not policy.grants and not port and not self._from_option:  # it admits nobody, which deserves a row too
-            yield Permission(destination.label, None, None, "none", admits=[], subnets=[])
+        if not policy.grants and not port and not self._from_option:
+            yield Permission(destination.label, destination=None, ports=None, rule="none", admits=[], subnets=[])
 
         addresses = [ip_network(node.address) for node in destination.nodes if node.address]
         peer_labels = self._label_known_peers(node.name)
@@ -169,8 +170,8 @@ class AccessView:
                 if not opens_node_itself or not target.intersect(Target.at(port)):
                     continue
 
-            # A rule without a destination opens the whole node, and the subnets behind it. A question about one port
-            # concerns the node alone.
+            # A rule without a destination opens the whole node, and the subnets behind it, apart from the guests'
+            # networks, to which nobody can connect. A question about one port concerns the node alone.
             subnets = []
             if target.destination is None and not port:
                 subnets = drop_guest_nets(policy.subnets, self._fleet.inventory)
@@ -215,14 +216,14 @@ class AccessView:
     def _label_known_peers(self, name: str) -> Mapping[str, str]:
         """Return the label of each selected source that the node `name` knows as a peer, by the source's name.
 
-        A node can only be reached by the peers that it knows, so we go by its own list of members. If we haven't asked
-        it, or it has left the healthy members out of a brief answer (`omitted_members`), the other nodes' lists fill
-        the gap.
+        A node can only be reached by the peers that it knows, so we go by its own list of members if we can. If we have
+        no report from it, we assume that it knows all nodes. A node may also shorten its report by leaving out the
+        healthy members (`omitted_members`), and we then assume that it knows each node that it hasn't mentioned.
         """
         node = self._fleet.running.get(name)
         if node is None:
             return self._labels_of_all_nodes
-        if node.omitted_members and not node.members and not node.unsigned:  # its brief answer names nobody
+        if node.omitted_members and not node.members and not node.unsigned:  # a shortcut: the report names nobody
             return self._labels_of_all_nodes
 
         # The setting `unsigned` lists the names that the node admits without an approval. Anyone with the cluster key
@@ -271,7 +272,7 @@ class AccessView:
             if any(network.overlaps(opened) for network in reach for opened in opened_networks):
                 useful_reaches.add(reach)
 
-        # Cache the labels, because nodes with the same policy share one Admission object, and usually get the same.
+        # Nodes with the same policy share one Admission object, so the cache usually has their labels already.
         key = id(admission), frozenset(useful_reaches)
         if key not in self._guest_labels:
             labels = []
@@ -322,8 +323,9 @@ class AccessView:
     def describe(self) -> list[terminal.Shown]:
         """Return the result of `access`: the sentences that answer the user's question, the table of rules, the members
         without a login, what guests reach through exit nodes, and the notes about guests."""
-        # If --from has selected no rule at all, say so instead of printing nothing.
         parts: list[terminal.Shown] = list(self._answers)
+
+        # If --from has selected no rule at all, say so instead of printing nothing.
         is_all_closed = not self._permissions and not self._fleet.failures  # a node that has failed may have open ports
         if not parts and self._from_option and self._destinations and is_all_closed:
             labels = abbreviate_list([destination.label for destination in self._destinations])
@@ -353,7 +355,8 @@ class AccessView:
         """Yield the notes about each hub's guests: when their access expires, and that root on the hub can pose as
         them."""
         inventory = self._fleet.inventory
-        for hub in dict.fromkeys((*inventory.guest_nets, *(served.via for served in self._selected_guests))):
+        hubs_of_selected_guests = [served.via for served in self._selected_guests]
+        for hub in dict.fromkeys((*inventory.guest_nets, *hubs_of_selected_guests)):  # the file's hubs come first
             guests = [served.guest for served in self._selected_guests if served.via == hub]
             if expired := [guest.name for guest in guests if guest.is_expired]:
                 yield f"The access of {abbreviate_list(expired, _MAX_NAMES)} has expired."

@@ -58,7 +58,8 @@ def compare_guest_routes(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
     guests_by_route_change: dict[tuple[str, str], list[str]] = {}
     guests_by_new_access: dict[str, list[str]] = {}
     for name, entry in new.inventory.guests.items():
-        before = old_routes.get(old_names_by_key.get(entry.public_key, name))
+        old_name = old_names_by_key.get(entry.public_key, name)
+        before = old_routes.get(old_name)
         after = new_routes[name]
         if before is None or before == after:  # it is new, or unchanged
             continue
@@ -89,6 +90,7 @@ def _format_networks(networks: Sequence[Network]) -> str:
 
 def compare_public(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
     """Yield the changes to the nodes' public ports and addresses."""
+    # There is a pattern for each section of either file. Its label is for the user, such as "db1" or "other web*".
     for label, pattern in list_kinds_of_node(old, new).items():
         old_ports = old.select_public_ports(pattern)
         new_ports = new.select_public_ports(pattern)
