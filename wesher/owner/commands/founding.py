@@ -247,7 +247,10 @@ def _add_own_key(
 
 
 def _owns_other_mesh(project: Project, inventory: Inventory, net: Network) -> bool:
-    """Return whether the user's key owns a mesh with this `net`, and the file's `inventory` isn't that mesh."""
+    """Return whether the user's key owns a mesh with this `net`, and the file's `inventory` isn't that mesh.
+
+    An approval is only tied to the owner's key and the net, so it would then count in both meshes.
+    """
     key = project.key
 
     def is_owned(mesh: Inventory) -> bool:

@@ -295,7 +295,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         new_owner = _create_new_owner_key(new_key)
         former_statements = Statements(pool_statements(nodes.values(), inventory.owner_keys, net))
         with (
-            noting(_describe_lockout(new_owner)),
+            noting(_describe_emergency_command(new_owner)),
             noting("The old key may still be an owner. Run the same command again."),
         ):
             add_as_first_owner(session, nodes, new_owner.key)
@@ -317,7 +317,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         )
 
         # This computer's backups of the hubs' guest-keys only open with the old owner key, so fetch the keys again.
-        inventory = project.trust_file.read()  # the trusted copy, which the edit has just updated
+        inventory = project.trust_file.read()  # the trusted copy, which `_save_replacement` has just updated
         hub_facts, _ = session.try_each(read_roots_facts, [name for name in inventory.guest_nets if name in nodes])
         GuestKeys(session, KeyCopies.find(project.key, inventory)).keep_copies(inventory, hub_facts)
         terminal.show(*recommend_new_key(inventory, inventory.guest_nets, holder="Whoever has the old owner key"))
@@ -376,7 +376,7 @@ def _check_replaceable(project: Project, session: Session, names: Collection[str
         reason = "replace cannot continue; the reason follows. If an attacker is interfering, a new key locks them out."
         if terminal.has_terminal() and terminal.ask("Create a new key anyway?", reason):
             new_owner = _create_new_owner_key(project.key.successor)
-            error.add_note(_describe_lockout(new_owner))
+            error.add_note(_describe_emergency_command(new_owner))
         raise
     return nodes
 
@@ -398,7 +398,7 @@ def _create_new_owner_key(key: OwnerKey) -> OwnerEntry:
     return key.create_if_missing()
 
 
-def _describe_lockout(new_owner: OwnerEntry) -> str:
+def _describe_emergency_command(new_owner: OwnerEntry) -> str:
     """Return the command that locks out a thief who has the old key, in case they keep the replacement from
     finishing."""
     return (

@@ -216,7 +216,10 @@ class _EndpointTest:
 
     def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
         """Return the result for the endpoint, once `_try_addresses` has sorted each of its `addresses` into
-        `_answering`, `_silent` or `_skipped`. Those may also hold addresses at which ssh reaches the node."""
+        `_answering`, `_silent` or `_skipped`.
+
+        If one is silent, and only then, those also hold the addresses at which ssh reaches the node.
+        """
         endpoint = self._endpoint
         if not addresses:
             text = (

@@ -78,6 +78,8 @@ class Card:
 
     @property
     def title(self) -> str:
+        """The node's name, or else the family that its nodes share, which is a group in the file or a stem such as
+        `web*`. The small families of a large mesh all go on one card, "others"."""
         if len(self.nodes) == 1:
             return str(self.nodes[0])
         families = {node.family for node in self.nodes}
