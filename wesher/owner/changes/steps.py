@@ -86,7 +86,7 @@ def make_restriction(hub: HubChange, spared: Collection[Guest]) -> ServeGuests |
     # `hub.staying` has each guest with only the rights that it keeps, so one that loses any differs from today's.
     restricted = set(hub.staying).difference(hub.facts.guests)
     spared_by_key = {guest.public_key: guest for guest in spared}
-    if all(guest.public_key in spared_by_key for guest in restricted):  # also if none is restricted
+    if all(guest.public_key in spared_by_key for guest in restricted):  # even if none is restricted
         return None
 
     guests = {guest.public_key: guest for guest in hub.connected} | spared_by_key  # the spared keep all their rights

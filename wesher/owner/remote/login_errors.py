@@ -1,6 +1,6 @@
 """Find the real cause of a failed login, and what to do about it.
 
-A `probe` is the outcome of our first command on a host, a script that finds out how to become root there. A host's
+A `probe` is the outcome of our first command on a host, a script that learns how to become root there. A host's
 `route` is its own connection, followed by those to its jump hosts. A proxy is *opaque* if it is a ProxyCommand other
 than a plain jump host, so that we can't tell where it connects.
 

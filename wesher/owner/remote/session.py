@@ -7,7 +7,7 @@ A *suspect* is a device that the command is locking out, such as a stolen laptop
 node's login may lead to or through a suspect's host, the session has an *objection* to that login. The node is then
 *left out*, which means that it is set aside without an attempt to log in.
 
-To *probe* a host is to try to log in, and to find out how to become root there.
+To *probe* a host is to try to log in, and to learn how to become root there.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class Revocation:
 
     The `targets` are what the user has typed, with groups expanded. `targets.node_words` may stand for nodes, keys or
     tokens, and `targets.guests` are names and patterns that may match guests. A name that the file lacks is in both, so
-    `prepare` finds out which words really stand for nodes, keys or tokens, and keeps those in `self.node_words`.
+    `prepare` learns which words really stand for nodes, keys or tokens, and keeps those in `self.node_words`.
 
     A `ServedGuest` is a `guest` along with `via`, the name of its hub. `cut_off` has the values of --cut-off, which
     name the devices that the user wants to lock out even though the command's own logins come from them.
