@@ -93,9 +93,11 @@ def measure_fleet_model(program: Program, *, size: int, guests: int) -> Iterator
 def measure_reading_cost(program: Program, *, size: int) -> Iterator[Result]:
     """Measure the commands that only read, on `size` nodes and as many guests, and compare a tenth of that."""
     python = Path(program.path).with_name("python")
+    # A release's Python is isolated, so it doesn't look for modules next to a script.
+    code = f"import sys; sys.path.append({str(Path(__file__).parent)!r}); import reading_cost; reading_cost.main()"
     costs = {}
     for count in (size // 10, size):
-        command = [python, "-BEs", Path(__file__).with_name("reading_cost.py"), str(count), str(count)]
+        command = [python, "-IB", "-c", code, str(count), str(count)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         costs[count] = json.loads(done.stdout)
