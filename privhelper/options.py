@@ -18,20 +18,17 @@ class AcceptedSubnet(NamedTuple):
 class AccessRule(NamedTuple):
     """A rule of --allow: nodes whose names match one of `names` (`rules.matches_name`) may connect to `ports`.
 
-    Those are ranges of TCP and UDP ports, each as its first and last. Without any, the nodes may send everything. A
-    `destination` limits the rule to packets for that part of a subnet.
+    The helper only deals with the names. Without `ports` (wesher/common/config/ports.py), the nodes may send
+    everything. A `destination` limits the rule to packets for that part of a subnet.
     """
 
     pattern: str  # the names, joined by +. They share one set; the empty pattern matches no node
-    ports: tuple[tuple[int, int], ...] = ()
+    ports: tuple[tuple[Any, ...], ...] = ()
     destination: Network | None = None
 
     @property
     def names(self) -> list[str]:
         return self.pattern.split("+")
-
-    def covers(self, port: int) -> bool:
-        return not self.ports or any(first <= port <= last for first, last in self.ports)
 
 
 @dataclass(frozen=True, slots=True)

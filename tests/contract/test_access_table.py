@@ -24,7 +24,8 @@ from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
 from wesher.admin.settings.clients import Client, is_outsider, list_tracked_clients
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, leave_out_guests
-from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
+from wesher.common.config.options import MAX_ACCESS_RULES, parse_access_rules
+from wesher.common.config.ports import MAX_PORT_RANGES
 from wesher.common.host.nftables import NETLINK_NETFILTER
 from wesher.common.host.users import Credentials
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -35,6 +36,7 @@ pytestmark = pytest.mark.root
 
 OFFICE = ip_network("192.168.7.0/24")
 PORTS = (22, 23, 443, 500)
+PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 LOGINS = ("hub1", "gw", "wiki", "anna")
 APPROVED = ("bob", "laptop")
 BY_TOKEN = ("web2", "web-admin", "web-7")
@@ -58,6 +60,11 @@ class Probe(NamedTuple):
     source: Device
     address: Address
     port: int
+    protocol: str
+
+    @property
+    def packet(self) -> Packet:
+        return Packet(self.source.address, self.address, self.port, PROTOCOLS[self.protocol])
 
 
 def advertise_office(answer: object) -> object:
@@ -102,7 +109,8 @@ class Scene:
         self.guests = {name: ip_address("172.27.80.2") + GUEST_NAMES.index(name) for name in rng.sample(GUEST_NAMES, 3)}
         self.nodes = [Device(name, host.address) for name, host in self.hosts.items() if name != "gw"]
         devices = [*self.nodes, *(Device(name, address, is_guest=True) for name, address in self.guests.items())]
-        self.probes = [Probe(*one) for one in product(devices, (self.gw.address, OFFICE[5], OFFICE[200]), PORTS)]
+        addresses = (self.gw.address, OFFICE[5], OFFICE[200])
+        self.probes = [Probe(*one) for one in product(devices, addresses, PORTS, PROTOCOLS)]
 
         # The guests are added while their namesakes are away, since `apply` would refuse otherwise.
         members = [host for host in self.hosts.values() if not host.has_login]
@@ -120,7 +128,9 @@ class Scene:
         for _ in range(rng.choice((0, 1, 3, 6))):
             names = "+".join(rng.sample(WORDS, rng.choice((1, 1, 2))))
             destination = rng.choice(("", "", f":{OFFICE}", ":192.168.7.0/25", ":192.168.7.200"))
-            rules.append(names + destination + rng.choice(("", ":22", ":443+23", ":400-500")))
+            rules.append(
+                names + destination + rng.choice(("", ":22", ":443+23", ":400-500", ":22/tcp", ":22/udp+23", ":*/udp"))
+            )
         return rules
 
     def make_file(self, rules: list[str], assertion: str = "") -> str:
@@ -145,7 +155,7 @@ class Scene:
         self.outcome = self.desk.run(f"apply {' '.join(LOGINS)} --yes {consent}")
 
         self.table.load(self.gw.settings, {node.name: node.address for node in self.nodes})
-        probes = {Packet(probe.source.address, probe.address, probe.port): probe for probe in self.probes}
+        probes = {probe.packet: probe for probe in self.probes}
         self.passing = {probes[packet] for packet in self.table.list_passing(list(probes))}
 
     def is_routed(self, probe: Probe) -> bool:
@@ -171,9 +181,13 @@ class Scene:
         return [probe for probe in self.probes if probe.source.is_guest or probe.source.name not in self.guests]
 
 
-def is_among(port: int, ports: str) -> bool:
-    """Return whether `port` is in a list such as `22+400-500` or `22, 400-500`."""
-    return any(int(first) <= port <= int(last or first) for first, last in re.findall(r"(\d+)(?:-(\d+))?", ports))
+def is_among(probe: Probe, ports: str) -> bool:
+    """Return whether the probe's port is in a list such as `22+400-500/udp` or `22, 400-500`."""
+    ranges = re.findall(r"(\d+)(?:-(\d+))?(?:/(tcp|udp))?", ports)
+    return any(
+        int(first) <= probe.port <= int(last or first) and protocol in ("", probe.protocol)
+        for first, last, protocol in ranges
+    )
 
 
 def check_access(scene: Scene) -> None:
@@ -182,7 +196,7 @@ def check_access(scene: Scene) -> None:
     for rule, probe in product(rules, scene.probes):
         is_in_subnet = probe.address in OFFICE
         is_there = is_in_subnet and probe.address in ip_network(rule["destination"] or OFFICE)
-        is_admitted = str(probe.source) in rule["admits"] and (not rule["ports"] or is_among(probe.port, rule["ports"]))
+        is_admitted = str(probe.source) in rule["admits"] and (not rule["ports"] or is_among(probe, rule["ports"]))
         # For a rule without a destination, `admits` is about the node itself. A guest's routes are in its own app.
         is_unrouted = str(probe.source) in rule.get("unrouted", ()) or (
             probe.source.is_guest and not scene.is_routed(probe)
@@ -203,13 +217,13 @@ def check_report(scene: Scene, matrices: list[Any]) -> None:
         matching_rows = [row for row in rows if row.subnet and probe.address in row.subnet]
         row = max(matching_rows, key=lambda row: row.subnet.prefixlen) if matching_rows else rows[0]
         ports = matrix.get_ports(row, columns[probe.source.name, probe.source.is_guest])
-        if any(first <= probe.port <= last for first, last in ports):
+        if any(first <= probe.port <= last for first, last in ports.select(probe.protocol)):
             shown.add(probe)
     assert shown == scene.list_connecting(), scene.rules
 
 
 def check_why(scene: Scene) -> None:
-    for probe in scene.sample(4, scene.list_nameable()):
+    for probe in scene.sample(4, [probe for probe in scene.list_nameable() if probe.protocol == "tcp"]):
         destination = probe.address if probe.address in OFFICE else "gw"
         if (
             probe.address in OFFICE
@@ -225,7 +239,8 @@ def check_assertions(scene: Scene) -> None:
     for probe, kind in product(scene.sample(3, scene.list_nameable()), ("must-allow", "must-deny")):
         if probe.address not in OFFICE:  # without a destination, must-deny is about the subnets too
             continue
-        text = scene.make_file(scene.rules, f'{kind} = ["{probe.source.name}:{probe.address}:{probe.port}"]')
+        assertion = f"{probe.source.name}:{probe.address}:{probe.port}/{probe.protocol}"
+        text = scene.make_file(scene.rules, f'{kind} = ["{assertion}"]')
         if (probe in scene.passing) == (kind == "must-allow"):
             parse_mesh_file(text.encode())
         else:
@@ -236,7 +251,7 @@ def check_assertions(scene: Scene) -> None:
 def predict_lockouts(scene: Scene) -> dict[Probe, bool]:
     """Return, for some logins to `gw`, whether the guard says that the file would cut them off."""
     network = scene.desk.network
-    logins = [probe for probe in scene.probes if probe.address not in OFFICE]
+    logins = [probe for probe in scene.probes if probe.address not in OFFICE and probe.protocol == "tcp"]
     logins = [probe for probe in logins if probe.source.is_guest or probe.source.name not in BY_TOKEN]
 
     verdicts = {}
@@ -256,7 +271,7 @@ def is_described(probe: Probe, effects: list[str], verb: str) -> bool:
         if not match:
             continue
         ports, destination, sources = match.groups()
-        has_port = is_among(probe.port, ports) != ports.startswith("every")
+        has_port = is_among(probe, ports) != ports.startswith("every")
         is_there = destination is None or probe.address in ip_network(destination)
         patterns = re.findall(r"[\w*@-]+", re.sub(r" \(.*?\)|, (also in|if) .*", "", sources))
         patterns += {"@bob": ["bob", "anna*"], "@web": ["web2", "web-admin"]}.get(sources, [])

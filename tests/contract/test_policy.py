@@ -40,8 +40,20 @@ TWIN_OF_ADMINS = (
 LISTED = ("anna", "bob", "ci1", "Web1")
 UNLISTED = ("web2", "web-7", "web-api", "web-admin", "other")
 SOURCES = (*LISTED, "*", "web*", "web-*", "WEB-a*", "web-admin", "@admins")
-PORT_LISTS = ("", ":22", ":443+23", ":255-512", ":1-22+256-65535")
+PORT_LISTS = (
+    "",
+    ":22",
+    ":443+23",
+    ":255-512",
+    ":1-22+256-65535",
+    ":22/tcp",
+    ":23/udp+22",
+    ":255-512/udp",
+    ":*/tcp",
+    ":*",
+)
 PORTS = (1, 22, 23, 24, 255, 256, 443, 513, 65535)
+PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
 HEAD = '["@admins"]\nmembers = ["anna", "bob"]\n' + "".join(f"[{name}]\nssh = false\n" for name in LISTED)
 
 GUESTS = {"bob": ip_address("172.27.80.2"), "web-admin": ip_address("172.27.80.3"), "web2": ip_address("172.27.80.4")}
@@ -57,8 +69,9 @@ HEAD_WITH_GUESTS = (
 )
 
 
-def covers(grant: Grant, port: int) -> bool:
-    return any(first <= port <= last for first, last in grant.target.ports)
+def covers(grant: Grant, port: int, protocol: int) -> bool:
+    names = ("", "tcp" if protocol == socket.IPPROTO_TCP else "udp")
+    return any(first <= port <= last and name in names for first, last, name in grant.target.ports)
 
 
 class Probe(NamedTuple):
@@ -70,7 +83,7 @@ class Probe(NamedTuple):
     def is_within(self, grant: Grant) -> bool:
         destination = grant.target.destination
         is_there = destination is None or self.address in destination
-        return matches(grant.names, self.name) and is_there and covers(grant, self.port)
+        return matches(grant.names, self.name) and is_there and covers(grant, self.port, self.protocol)
 
 
 class Gateway:
@@ -80,8 +93,8 @@ class Gateway:
         self._overlay = overlay
         self._table = KernelTable(node, stack, overlay[1])
         self._nodes = {name: overlay[number] for number, name in enumerate((*LISTED, *UNLISTED), 10)}
-        targets, protocols = (overlay[1], subnet[5], subnet[127], subnet[128]), (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
-        self.probes = [Probe(*one) for one in product(self._nodes, targets, PORTS, protocols)]
+        targets = (overlay[1], subnet[5], subnet[127], subnet[128])
+        self.probes = [Probe(*one) for one in product(self._nodes, targets, PORTS, PROTOCOLS)]
 
     def parse(self, allow: Sequence[str], assertion: str = "") -> MeshFile:
         return parse_mesh_file(f"{self._head}[gw]\nallow = {json.dumps(allow)}\n{assertion}".encode())
@@ -155,8 +168,11 @@ def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway)
         assert opened <= planned <= passing, allow
         for gain in gains:
             for name in gain.names:
-                new_ports = {probe.port for probe in opened if probe.is_within(gain.with_names([name]))}
-                assert new_ports == {port for port in PORTS if covers(gain, port)}, (old_policy, gain)
+                new_ports = {probe[2:] for probe in opened if probe.is_within(gain.with_names([name]))}
+                assert new_ports == {port for port in product(PORTS, PROTOCOLS) if covers(gain, *port)}, (
+                    old_policy,
+                    gain,
+                )
 
         for _ in range(4):
             text = gateway.draw_rule(rng)

@@ -26,7 +26,8 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 
 DATABASE, WEBSITE = "45.33.80.80", "45.33.80.81"
 PORTS: Final = (22, 443, 5432)
-ENTRY: Final = PublicAddress(node="db1", address=IPv4Address(DATABASE), allow="an*:22", public_ports=((443, 443),))
+RULES: Final = "an*:22/udp+5432/tcp"  # the scans only send UDP
+ENTRY: Final = PublicAddress(node="db1", address=IPv4Address(DATABASE), allow=RULES, public_ports=((443, 443),))
 WHOLE_WEBSITE: Final = set(product([WEBSITE], PORTS))
 
 

@@ -36,10 +36,10 @@ from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.patterns import NameIndex
+from wesher.common.config.ports import ALL_TRAFFIC, PROTOCOLS, Ports
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.policy.grants import Grant
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import ALL_TRAFFIC, Ports
 from wesher.gateway.guests import Guest
 
 TABLE: Final = "wesher"
@@ -521,11 +521,19 @@ def _list_access_rules(
         match = f"{family} {guest_address} {addresses}"
         if destination is not None:
             match += f" {family} {server_address} {destination}"
-        if not grant.target.has_all_ports:
-            ranges = [_format_port_range(first, last) for first, last in ports]
-            match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ranges)}"
-        yield f"{match} return"
+        for ports_match in _match_ports(ports, server_port):
+            yield f"{match}{ports_match} return"
     yield "drop"
+
+
+def _match_ports(ports: Ports, field: str) -> Iterator[str]:
+    """Yield the matches that together select the `ports`, each with a space in front. `field` is sport or dport."""
+    if ports == ALL_TRAFFIC:
+        yield ""
+        return
+    for protocol, some_ports in ports.group_by_protocol().items():
+        numbers = _format_set([port_range.numbers for port_range in some_ports])
+        yield f" meta l4proto {protocol or _format_set(PROTOCOLS)} th {field} {numbers}"
 
 
 def _list_admitted_guests(
@@ -621,10 +629,8 @@ def _list_exit_filter_rules(forwarding: Forwarding, *, is_answer: bool = False) 
     yield f"icmp type {ping} return"
     for (ports, destinations), guests in guests_by_access.items():
         match = f"ip {guest_address} {_format_addresses(guests)} ip {server_address} {_format_set(destinations)}"
-        if ports != ALL_TRAFFIC:
-            ranges = [_format_port_range(first, last) for first, last in ports]
-            match += f" meta l4proto {{ tcp, udp }} th {server_port} {_format_set(ranges)}"
-        yield f"{match} return"
+        for ports_match in _match_ports(ports, server_port):
+            yield f"{match}{ports_match} return"
     yield "drop"
 
 
@@ -772,10 +778,6 @@ def _format_interfaces(interfaces: Sequence[str]) -> str:
 
 def _format_addresses(guests: Sequence[Guest]) -> str:
     return _format_set([guest.address for guest in guests])
-
-
-def _format_port_range(first: int, last: int) -> str:
-    return str(first) if first == last else f"{first}-{last}"
 
 
 def _merge(networks: Sequence[Network]) -> Iterator[Network]:

@@ -22,6 +22,7 @@ from typing import Any, Final
 from privhelper.options import AccessRule
 from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_interface
+from wesher.common.config.ports import Ports
 from wesher.common.host.files import open_regular_file, umask, write_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
@@ -148,8 +149,8 @@ def _decode_overlay(
     )
 
 
-def _decode_rule(pattern: str, ports: list[list[int]], destination: str | None) -> AccessRule:
-    ranges = tuple((read_port(first), read_port(last)) for first, last in ports)
+def _decode_rule(pattern: str, ports: list[list[Any]], destination: str | None) -> AccessRule:
+    ranges = Ports.parse(str(Ports.decode(ports))).encode() if ports else ()  # the parser checks them
     return AccessRule(pattern, ranges, read_network(destination) if destination else None)
 
 

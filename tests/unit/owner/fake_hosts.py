@@ -99,6 +99,7 @@ class FakeHost:
     guest_key: bytes = field(default_factory=make_key)  # the private one
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
+    knows_protocols: bool = True
     exit_filter: ExitFilter | None = field(default_factory=ExitFilter)  # None in a version without one
     public_addresses: tuple[Address, ...] = ()
     clock_lag_s: int = 0
@@ -472,6 +473,7 @@ class FakeHost:
             guest_interface=self.guest_interface,
             retired=self.retired,
             known_guests=self.known_guests,
+            knows_protocols=self.knows_protocols,
             exit_filter=self.exit_filter,
             public_addresses=self.public_addresses,
             networks=(*self.networks,),

@@ -89,12 +89,6 @@ def test_the_agent_learns_even_the_longest_rules() -> None:
     assert (len(rules), PinnedPolicy.from_json(greeting).allow) == (MAX_ACCESS_RULES, rules)
 
 
-@pytest.mark.parametrize(("port", "is_covered"), [(21, False), (22, True), (25, True), (26, False), (80, True)])
-def test_a_rule_covers_its_ranges_or_else_every_port(port: int, is_covered: bool) -> None:
-    ranged, unlimited = parse_access_rules("a*:22-25+80,b*")
-    assert (ranged.covers(port), unlimited.covers(port)) == (is_covered, True)
-
-
 @pytest.mark.parametrize("has_rules", [False, True])
 def test_changes_to_wireguard_are_batched_only_if_no_rights_have_to_follow_them(has_rules: bool) -> None:
     helper = Helper(RULED if has_rules else OWNED)

@@ -35,6 +35,7 @@ from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
 from wesher.common.config.options import Contact, parse_join
+from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.findings import Finding, Severity, broken, ok
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.files import identify_file
@@ -42,7 +43,6 @@ from wesher.common.host.release import is_in_container
 from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.policy.grants import Grant, Target
-from wesher.common.policy.ports import ALL_TRAFFIC
 from wesher.common.waiting import pause
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
@@ -315,7 +315,7 @@ class TunnelExaminer:
             target = str(Endpoint(behind, port))
         else:
             target = str(behind)
-        needed = Target(((port, port),) if port else ALL_TRAFFIC, None if behind is None else ip_network(behind))
+        needed = Target(Ports.one(port) if port else ALL_TRAFFIC, None if behind is None else ip_network(behind))
         rule = shlex.quote(str(Grant((str(self.own_name),), needed)))
         return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=rule)
 

@@ -12,10 +12,10 @@ from privhelper.addressing import Address
 from privhelper.rules import covers
 from wesher.admin.control.command_answers import ListedMember
 from wesher.admin.settings.clients import Client
+from wesher.common.config.ports import Ports
 from wesher.common.host.addresses import find_source_address, is_of_this_host
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Source, Target
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import intersect_ports, subtract_ports
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import NAMES_PORT
 
@@ -52,10 +52,10 @@ def locate(client: Client) -> Target:
 def describe_closed_ports(old: Policy, new: Policy, listening: Mapping[str, Collection[int]]) -> list[str]:
     """Return the `listening` ports, as in `22/tcp`, that some node can reach under the `old` policy, and none under the
     `new` one. `listening` has the ports by protocol."""
-    closing = subtract_ports(old.exposed_ports, new.exposed_ports)
+    closing = old.exposed_ports - new.exposed_ports
     closed = []
     for protocol, ports in listening.items():
-        closed += [(port, protocol) for port in ports if intersect_ports([(port, port)], closing)]
+        closed += [(port, protocol) for port in ports if Ports.one(port, protocol) & closing]
     return [f"{port}/{protocol}" for port, protocol in sorted(closed)]
 
 

@@ -26,10 +26,11 @@ from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.common.config.ports import ALL_TRAFFIC
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.policy.grants import FromNode
-from wesher.common.policy.ports import ALL_TRAFFIC
+from wesher.common.ranges import merge_ranges
 from wesher.common.wire.extensions import (
     ExtensionMessage,
     Handshake,
@@ -239,10 +240,10 @@ def _report_rules(pinned: PinnedPolicy, request: RulesRequest) -> list[RulesRepo
 def _list_open_ports(
     pinned: PinnedPolicy, peer: Peer, destination: Address | None
 ) -> tuple[tuple[int, int], ...] | None:
-    """Return the ranges of ports that the access rules open to `peer`, or None if it may send anything."""
+    """Return the ranges of TCP ports that the access rules open to `peer`, or None if it may send anything."""
     policy = make_policy(pinned.allow, pinned.guests)
     ports = policy.find_open_ports(FromNode(peer.name), None if destination is None else ip_network(destination))
-    return None if ports == ALL_TRAFFIC else ports
+    return None if ports == ALL_TRAFFIC else merge_ranges(ports.select("tcp"))
 
 
 def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
 from privhelper.options import AcceptedSubnet, AccessRule
 from wesher.common.config.guests import parse_guests
+from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.wire.endpoint import Endpoint
@@ -42,7 +43,6 @@ MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NU
 MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
 
 MAX_ACCESS_RULES: Final = 256  # on one node; a packet is compared with each, until one admits it
-MAX_PORT_RANGES: Final = 256  # in one rule
 MAX_ACCESS_CHARS: Final = 120 << 10  # Linux passes at most 128 KiB in one variable or argument
 _MAX_PLAIN_CHARS: Final = 10 << 20  # with the names written out in each rule, as the helper holds them
 _MAX_SEPARATE_RULES: Final = 16  # beyond that, rules that differ only in their names are combined
@@ -439,22 +439,17 @@ def _describe_part(part: object) -> str:
 def _describe_access_rule(rule: AccessRule) -> str:
     """Return the rule as NAMES[:DESTINATION][:PORTS]."""
     names = rule.pattern or NO_RULES
-    target = _describe_target(rule.ports, rule.destination)
+    target = _describe_target(Ports.decode(rule.ports), rule.destination)
     return f"{names}:{target}" if target else names
 
 
-def _describe_target(ports: Sequence[tuple[int, int]], destination: Network | None) -> str:
+def _describe_target(ports: Ports, destination: Network | None) -> str:
     fields = []
     if destination is not None:
         fields.append(_describe_destination(destination))
-    if ports:
-        fields.append(join_ports(ports))
+    if ports != ALL_TRAFFIC:
+        fields.append(str(ports))
     return ":".join(fields)
-
-
-def join_ports(ports: Iterable[tuple[int, int]]) -> str:
-    """Return ranges of ports as in an access rule: 22+8000-8099."""
-    return "+".join(str(first) if first == last else f"{first}-{last}" for first, last in ports)
 
 
 def _describe_destination(network: Network) -> str:
@@ -595,17 +590,16 @@ def format_access_rules(rules: Sequence[AccessRule]) -> str:
     if _count_plain_chars(rules) <= MAX_ACCESS_CHARS:
         return ",".join(map(_describe_access_rule, rules))
 
-    port_lists: dict[str, dict[Network | None, list[tuple[tuple[int, int], ...]]]] = {}
+    port_lists: dict[str, dict[Network | None, list[Ports]]] = {}
     for pattern, ports, destination in rules:
-        port_lists.setdefault(pattern, {}).setdefault(destination, []).append(ports)
+        port_lists.setdefault(pattern, {}).setdefault(destination, []).append(Ports.decode(ports))
 
     items = []
     for pattern, port_lists_by_destination in port_lists.items():
         targets = []
         for destination, lists in port_lists_by_destination.items():
-            ranges = list(dict.fromkeys(chain.from_iterable(lists))) if all(lists) else []  # no ports means all
-            for start in range(0, len(ranges) or 1, MAX_PORT_RANGES):
-                targets.append(_describe_target(ranges[start : start + MAX_PORT_RANGES], destination))
+            all_ports = ALL_TRAFFIC if ALL_TRAFFIC in lists else Ports(dict.fromkeys(chain.from_iterable(lists)))
+            targets += [_describe_target(portion, destination) for portion in all_ports.split()]
         is_all_open = "" in targets
         items.append((pattern or NO_RULES) if is_all_open else f"{pattern}:{_NEXT_TARGET.join(targets)}")
     return ",".join(items)
@@ -613,7 +607,9 @@ def format_access_rules(rules: Sequence[AccessRule]) -> str:
 
 def _count_plain_chars(rules: Iterable[AccessRule]) -> int:
     """Return how long the rules are if each is written with its names."""
-    return sum(len(rule.pattern) + len(_describe_target(rule.ports, rule.destination)) + 2 for rule in rules)
+    return sum(
+        len(rule.pattern) + len(_describe_target(Ports.decode(rule.ports), rule.destination)) + 2 for rule in rules
+    )
 
 
 def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
@@ -636,16 +632,6 @@ _RULE_IPV4: Final = r"(?P<ipv4>[0-9]+\.[^:]*)"  # starts with a number and a dot
 _RULE_DESTINATION: Final = f"(?:{_RULE_IPV6}|{_RULE_IPV4})"
 _RULE_PORTS: Final = r"(?P<ports>.*)"  # everything that remains
 _RULE_TARGET: Final = f"(?::{_RULE_DESTINATION})?(?::{_RULE_PORTS})?"  # [:DESTINATION][:PORTS]
-
-_PORT_HINTS: Final = (
-    (r"\*|any|all", "for every port, leave out the colon and what follows it"),
-    (r"icmp.*|ping", "every node answers pings, so they need no rule"),
-    (r".*(?:tcp|udp).*", "leave out the protocol, because a port is open for both TCP and UDP"),
-    (r"[0-9]+(?::|\.\.)[0-9]+", "use a dash for a range, as in 8000-8099"),
-    (r"[a-z0-9]*:[a-f0-9]*:.*", "an IPv6 destination needs brackets, as in ci:[fd00::/64]:443"),
-    (r"[a-z][^:]*:.*", "a rule is NAMES:PORTS, and names a group of the mesh file as in @admins:22"),
-)
-"""The fixes for ports as other firewalls have them, by a pattern for all of the text."""
 
 
 def parse_rule_item(text: str) -> list[AccessRule]:
@@ -677,29 +663,10 @@ def _parse_target(pattern: str, text: str) -> AccessRule:
     parts = re.fullmatch(_RULE_TARGET, text, re.DOTALL)
     assert parts is not None  # noqa: S101 - the text is empty or starts with a colon
 
-    port_ranges: tuple[tuple[int, int], ...] = ()
-    if parts["ports"] is not None:
-        port_ranges = tuple(_parse_port_range(ports) for ports in parts["ports"].split("+"))
-    if len(port_ranges) > MAX_PORT_RANGES:
-        raise ValueError(f"a rule has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
-
+    ports = ALL_TRAFFIC if parts["ports"] is None else Ports.parse(parts["ports"])
     destination = parts["ipv6"] or parts["ipv4"]
     subnet = None if destination is None else parse_subnet(destination)
-    return AccessRule(pattern, port_ranges, subnet)
-
-
-def _parse_port_range(text: str) -> tuple[int, int]:
-    """Return the first and last port of `22` or `8000-8099`. Raises ValueError for anything else."""
-    first_text, dash, last_text = text.partition("-")
-    with suppress(ValueError):
-        first = parse_port(first_text)
-        last = parse_port(last_text) if dash else first
-        if first <= last:
-            return first, last
-
-    hints = (hint for pattern, hint in _PORT_HINTS if re.fullmatch(pattern, text.lower()))
-    fix = next(hints, "use 1 to 65535, as in 22 or 8000-8099")
-    raise ValueError(f"'{text}' is not a valid port or range; {fix}")
+    return AccessRule(pattern, ports.encode(), subnet)
 
 
 # The formatter would write each argument on its own line.
@@ -752,8 +719,8 @@ PINNED_OPTIONS: Final = (
         "its access, as for site-to-site."),
     OWNER_OPTION,
     Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
-        "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports or "
-        "all, as in `web*:5432,anna+bob:22+80-89,ci:192.168.7.0/24`. `none` accepts nobody."),
+        "With --owner, accept connections through the tunnels only from these nodes, to these ports or all, as in "
+        "`web*:5432/tcp,anna+bob:22+80-89,ci:192.168.7.0/24`. `none` accepts nobody."),
     Option("guests", "NAME=ADDR,...", "", parse_guests, OptionGroup.OWNER,
         "The guests that --allow can name, at addresses in --accept-routes. wesher-owner derives this from the mesh "
         "file."),

@@ -18,8 +18,9 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.common.policy.ports import Ports
+from wesher.common.ranges import Ranges
 
+EVERY_PORT: Final = ((1, 65535),)
 _ALL_TRAFFIC: Final = ((0, 0),)
 """Port 0 stands for every port, and for other protocols too, so no rule about either certainly matches it."""
 
@@ -34,7 +35,7 @@ class Packet(NamedTuple):
     destination: Network
     state: str
     protocol: str = "tcp"
-    ports: Ports = _ALL_TRAFFIC
+    ports: Ranges = _ALL_TRAFFIC
     is_redirected: bool = False
 
 
@@ -157,7 +158,7 @@ def may_be_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> b
     return bool(dropped or (returned and policy == "drop"))
 
 
-def find_dropped_ports(chains: Chains, first: str, policy: str, packet: Packet) -> Ports:
+def find_dropped_ports(chains: Chains, first: str, policy: str, packet: Packet) -> Ranges:
     """Return those of the packets' ports at which the base chain `first` certainly drops them."""
     accepted, returned = _trace(chains, first, packet, ("accept", "queue", "dnat"))
     if policy != "drop":
@@ -165,7 +166,7 @@ def find_dropped_ports(chains: Chains, first: str, policy: str, packet: Packet) 
     return _list_ranges(_make_mask(packet.ports) & ~accepted)
 
 
-def find_translated_ports(chains: Chains, first: str, packet: Packet) -> Ports:
+def find_translated_ports(chains: Chains, first: str, packet: Packet) -> Ranges:
     """Return the ports at which the NAT chain `first` may send such packets elsewhere, such as to a container."""
     translated, _ = _trace(chains, first, packet, ("dnat",))
     return _list_ranges(translated)
@@ -225,12 +226,12 @@ def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str])
     return follow(first)
 
 
-def _make_mask(ports: Ports) -> int:
+def _make_mask(ports: Ranges) -> int:
     """Return an integer in which bit N is set for each port N. The ranges must not overlap."""
     return sum((2 << last) - (1 << first) for first, last in ports)
 
 
-def _list_ranges(mask: int) -> Ports:
+def _list_ranges(mask: int) -> Ranges:
     """Return the ports whose bits are set in the mask."""
     bits = f"{mask:b}"[::-1]  # so that port N is at index N
     return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", bits))

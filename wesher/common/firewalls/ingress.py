@@ -18,12 +18,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal, NamedTuple
 
-from wesher.common.config.options import join_ports, parse_interface
+from wesher.common.config.options import parse_interface
+from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.findings import Finding, Severity, problem, warning
+from wesher.common.firewalls.foreign_rules import EVERY_PORT
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
 from wesher.common.policy.grants import Grant
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, intersect_ports, subtract_ports
+from wesher.common.ranges import Ranges, intersect_ranges, subtract_ranges
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
 
@@ -90,8 +92,8 @@ class Firewall:
     table: Word
     chain: Word
     zone: Word | None = None  # the one to which firewalld sends the tunnels' traffic
-    tcp: Ports
-    udp: Ports
+    tcp: Ranges
+    udp: Ranges
     source: Subnet | None = None  # a network of guests, if this isn't about the nodes
 
     @property
@@ -102,15 +104,15 @@ class Firewall:
     def drops_most_tcp_ports(self) -> bool:
         return _is_majority(self.tcp)
 
-    @property
-    def closed_ports(self) -> Ports:
-        """The ports that count as closed for an access rule, which names no protocol.
+    def select_closed(self, ports: Ports) -> Ports:
+        """Return those of an access rule's `ports` that count as closed.
 
-        TCP is assumed, unless the firewall drops UDP by default and has opened the port for it on purpose.
+        For a port without a protocol, TCP is assumed, unless the firewall drops UDP by default and has opened the port
+        for it on purpose.
         """
-        if _is_majority(self.udp):
-            return intersect_ports(self.tcp, self.udp)
-        return self.tcp
+        closed_if_unnamed = intersect_ranges(self.tcp, self.udp) if _is_majority(self.udp) else self.tcp
+        closed = {"": closed_if_unnamed, "tcp": self.tcp, "udp": self.udp}
+        return Ports.union(some & Ports.of(closed[protocol]) for protocol, some in ports.group_by_protocol().items())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +121,7 @@ class Ingress:
 
     interface: Annotated[str, parse_interface]
     net: Subnet
-    own_ports: Ports
+    own_ports: Ranges
     firewalls: tuple[Firewall, ...] = ()
     against_guests: tuple[Firewall, ...] = ()  # with only those TCP ports that they should reach, and that nodes can
     is_readable: bool = True
@@ -156,9 +158,9 @@ class Ingress:
 
         for firewall in self.firewalls:
             values = {"firewall": firewall.name, "open_ingress": self.explain_opening(firewall, in_force)}
-            open_tcp_ports = subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
-            open_udp_ports = subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS))
-            closed_named_ports = intersect_ports(wanted.named_ports, firewall.closed_ports)
+            open_tcp_ports = subtract_ranges(EVERY_PORT, (*firewall.tcp, *self.own_ports))
+            open_udp_ports = subtract_ranges(EVERY_PORT, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS))
+            closed_named_ports = firewall.select_closed(wanted.named_ports)
 
             if not open_tcp_ports and not open_udp_ports:
                 unless = ""
@@ -169,7 +171,7 @@ class Ingress:
             elif closed_named_ports:
                 yield warning(str(Fault.ALLOWED_PORT_CLOSED(ports=_describe(closed_named_ports), **values)))
             elif firewall.drops_most_tcp_ports and wanted.exposed_ports == ALL_TRAFFIC:
-                ports = f"TCP {_describe(open_tcp_ports)}" if open_tcp_ports else "some UDP ports"
+                ports = f"TCP {_describe(Ports.of(open_tcp_ports))}" if open_tcp_ports else "some UDP ports"
                 yield Finding(Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values)))
 
     def find_closed_to_guests(self, policy: Policy) -> Iterator[Diagnosis]:
@@ -177,7 +179,7 @@ class Ingress:
         for firewall in self.against_guests:
             yield Fault.GUEST_INGRESS_CLOSED(
                 firewall=firewall.name,
-                ports=_describe(firewall.tcp),
+                ports=_describe(Ports.of(firewall.tcp)),
                 address=firewall.source,
                 open_ingress=self.explain_opening(firewall, policy),
             )
@@ -219,15 +221,15 @@ class Ingress:
         )
 
 
-def _includes(ports: Ports, port: int) -> bool:
+def _includes(ports: Ranges, port: int) -> bool:
     return any(first <= port <= last for first, last in ports)
 
 
-def _is_majority(ports: Ports) -> bool:
+def _is_majority(ports: Ranges) -> bool:
     """Return whether a firewall that drops these ports does so by default."""
     return sum(last - first + 1 for first, last in ports) > 1 << 15
 
 
 def _describe(ports: Ports) -> str:
-    text = abbreviate_list([join_ports([port_range]) for port_range in ports])
-    return f"port {text}" if text.isdigit() else f"ports {text}"
+    """Like `Ports.describe`, but shorten a long list."""
+    return ports.describe() if len(ports) == 1 else f"ports {abbreviate_list(list(map(str, ports)))}"

@@ -36,6 +36,7 @@ from wesher.common.config.options import (
     Option,
 )
 from wesher.common.config.patterns import NameIndex, PatternIndex
+from wesher.common.config.ports import PortRange
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.guests import GUEST_KEYS, SERVING_KEYS, Locate
 from wesher.common.mesh_file.inventory import (
@@ -52,7 +53,7 @@ from wesher.common.mesh_file.syntax import NEWER_WESHER, locating, parse_toml
 from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
 from wesher.common.policy.grants import Grant, contains
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import Ports, merge_ports
+from wesher.common.ranges import Ranges, merge_ranges
 from wesher.common.wire.endpoint import is_private
 
 MAX_FILE_BYTES: Final = 1 << 20
@@ -90,7 +91,7 @@ class Section(NamedTuple):
     patterns: Sequence[str]
     values: Mapping[str, str]
     assertions: Sequence[tuple[str, Grant]] = ()
-    public_ports: Ports | None = None  # None if the section doesn't say
+    public_ports: Ranges | None = None  # None if the section doesn't say
     public_addresses: Sequence[IPv4Address] = ()
 
     def list_asserted_sources(self) -> list[str]:
@@ -152,7 +153,7 @@ class MeshFile:
                     gateways.setdefault(subnet, []).append(pattern)
         return gateways
 
-    def select_public_ports(self, node_name: str) -> Ports:
+    def select_public_ports(self, node_name: str) -> Ranges:
         """Return the ports at the node's public addresses that every guest with an exit may reach."""
         for section in reversed(self.select_sections(node_name)):
             if section.public_ports is not None:
@@ -443,17 +444,14 @@ def _join_dotted_name(label: str, table: dict[str, Any]) -> str:
     return label
 
 
-def _read_public_ports(value: object) -> Ports:
+def _read_public_ports(value: object) -> Ranges:
     """Return the ranges in a list such as `[443, "8000-8099"]`, or the default for "". Raises ValueError."""
     if value == "":
         return DEFAULT_PUBLIC_PORTS
     if not isinstance(value, list) or not all(re.fullmatch("[0-9-]+", str(item)) for item in value):
-        raise ValueError('public-ports must be a list of ports and ranges, as in [443, "8000-8099"]')
-
-    ranges: list[tuple[int, int]] = []
-    for item in value:
-        ranges += Grant.parse(f"*:{item}").target.ports
-    return merge_ports(ranges)
+        raise ValueError('public-ports must be a list of ports and ranges without protocols, as in [443, "8000-8099"]')
+    ranges = [PortRange.parse(str(item)) for item in value]
+    return merge_ranges((first, last) for first, last, _ in ranges)
 
 
 def _parse_public_address(text: str) -> IPv4Address:

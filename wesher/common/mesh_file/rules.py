@@ -107,7 +107,7 @@ def _split_rule(rule: str) -> tuple[str, str]:
     if " " in rule:
         raise ValueError(f"'{rule}' has a space; write a rule as in anna+bob:22+8000-8099")
     parse_rule_item(rule)  # even if its groups are empty
-    who, colon, target = rule.partition(":")
+    who, colon, target = rule.removesuffix(":*").partition(":")  # nodes of any release know a rule without ports
     return who, colon + target
 
 
@@ -119,7 +119,7 @@ def _split_rules(text: str) -> list[str]:
         raise ValueError("allow cannot have spaces; write a list, with each rule as a string of its own")
     rules = [parse_access_rule(rule) for rule in texts]  # a group counts even if it is empty
     forms = {(bool(rule.ports), rule.destination is not None) for rule in rules}
-    without_ports = [rule for rule in rules if not rule.ports]
+    without_ports = [rule for rule, text in zip(rules, texts, strict=True) if not rule.ports and text[-2:] != ":*"]
     if without_ports and len(forms) > 1:
         raise ValueError(
             f"a comma ends a rule, so this would open every port to {without_ports[0].pattern}; put + between names, "

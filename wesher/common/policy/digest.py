@@ -6,9 +6,9 @@ from collections import defaultdict
 from functools import cache, lru_cache
 from hashlib import blake2b
 
+from wesher.common.config.ports import Ports
 from wesher.common.policy.grants import Target
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import subtract_ports
 from wesher.common.wire.limits import DIGEST_SIZE
 
 
@@ -36,22 +36,22 @@ def digest_policy(policy: Policy) -> bytes:
     @cache
     def describe_own_access(positions: tuple[int, ...], inherited_positions: frozenset[int]) -> list[str]:
         """Return what the grants at the `positions` open beyond the inherited ones, and beyond each other."""
-        own_ports: dict[int, list[tuple[int, int]]] = defaultdict(list)  # by the number of the destination
-        inherited_ports: dict[int, list[tuple[int, int]]] = defaultdict(list)
+        own_ports: dict[int, list[Ports]] = defaultdict(list)  # by the number of the destination
+        inherited_ports: dict[int, list[Ports]] = defaultdict(list)
         for position in positions:
-            own_ports[numbers[position]] += grants[position].target.ports
+            own_ports[numbers[position]].append(grants[position].target.ports)
         for position in inherited_positions:
-            inherited_ports[numbers[position]] += grants[position].target.ports
+            inherited_ports[numbers[position]].append(grants[position].target.ports)
 
         texts = []
         for number, ports in own_ports.items():
-            broader_ports: list[tuple[int, int]] = []
+            broader_ports: list[Ports] = []
             for outer in enclosing[number]:
                 broader_ports += inherited_ports[outer]
                 if outer != number:
                     broader_ports += own_ports.get(outer, ())
-            for first, last in subtract_ports(ports, broader_ports):
-                texts.append(f"{destinations[number] or '*'} {first}-{last}")
+            for first, last, protocol in Ports.union(ports) - Ports.union(broader_ports):
+                texts.append(f"{destinations[number] or '*'} {first}-{last}{protocol}")
         return texts
 
     lines = [f"{guest}\n" for guest in policy.select_admitted(policy.guests)]

@@ -12,10 +12,11 @@ from typing import Annotated, Final
 
 from privhelper.addressing import Address
 from wesher.common.config.options import parse_access_rules, parse_port
+from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.parsing.fields import make_pattern_validator
 from wesher.common.policy.grants import FromGuest, Target
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import ALL_TRAFFIC, Ports, subtract_ports
+from wesher.common.ranges import Ranges
 
 DEFAULT_PUBLIC_PORTS: Final = ((80, 80), (443, 443))
 
@@ -48,18 +49,18 @@ class ExitFilter:
     entries: tuple[PublicAddress, ...] = ()
 
     def find_open_ports(self, guest: str) -> dict[IPv4Address, Ports]:
-        """Return what the guest of this name reaches at each of the addresses. Port 0 stands for the protocols other
-        than TCP and UDP, as in ports.py."""
+        """Return what the guest of this name reaches at each of the addresses."""
         open_ports: dict[IPv4Address, Ports] = {}
         for entry in self.entries:
             closed_ports = _find_closed_ports(entry.allow, entry.public_ports, guest)
-            open_ports[entry.address] = subtract_ports(open_ports.get(entry.address, ALL_TRAFFIC), closed_ports)
+            open_ports[entry.address] = open_ports.get(entry.address, ALL_TRAFFIC) - closed_ports
         return open_ports
 
     def is_open(self, guest: str, address: Address, port: int) -> bool:
+        """Return whether the guest reaches this TCP port."""
         entries = tuple(entry for entry in self.entries if entry.address == address)
         open_ports = ExitFilter(entries).find_open_ports(guest).values()
-        return not any(subtract_ports([(port, port)], ports) for ports in open_ports)
+        return all(ports & Ports.one(port, "tcp") for ports in open_ports)
 
     def restrict(self, entries: Iterable[PublicAddress]) -> "ExitFilter":
         """Return the filter that closes whatever this one or the `entries` do."""
@@ -77,6 +78,6 @@ _parse_rules: Final = lru_cache(maxsize=256)(Policy.parse)
 
 
 @lru_cache(maxsize=4096)  # most nodes share their rules with others
-def _find_closed_ports(allow: str, public_ports: Ports, guest: str) -> Ports:
+def _find_closed_ports(allow: str, public_ports: Ranges, guest: str) -> Ports:
     closed_ports = _parse_rules(allow).find_closed_ports(FromGuest(guest), Target())
-    return subtract_ports(closed_ports, public_ports)
+    return closed_ports - Ports.of(public_ports)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from wesher.common.config.options import describe_value, parse_access_rule
-from wesher.common.policy.ports import ALL_TRAFFIC, Ports, describe_ports, intersect_ports
+from wesher.common.config.ports import ALL_TRAFFIC, Ports
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +50,8 @@ class Target(NamedTuple):
 
     @classmethod
     def at(cls, port: int, address: Address | None = None) -> Target:
-        """Return one port of the node itself, or of the host at `address`."""
-        return cls(((port, port),), None if address is None else ip_network(address))
+        """Return one TCP port of the node itself, or of the host at `address`."""
+        return cls(Ports.one(port, "tcp"), None if address is None else ip_network(address))
 
     @property
     def has_all_ports(self) -> bool:
@@ -76,12 +76,12 @@ class Target(NamedTuple):
             return Target(self.ports, destination)
         if self.has_all_ports:
             return Target(other.ports, destination)
-        ports = intersect_ports(self.ports, other.ports)
+        ports = self.ports & other.ports
         return Target(ports, destination) if ports else None
 
     def __str__(self) -> str:
         """Return words such as `ports 80, 443 of 192.168.7.0/24`."""
-        text = describe_ports(self.ports)
+        text = self.ports.describe()
         return text if self.destination is None else f"{text} of {self.destination}"
 
 
@@ -93,7 +93,7 @@ class Grant(NamedTuple):
 
     @classmethod
     def of(cls, rule: AccessRule) -> Grant:
-        return cls(_split_names(rule.pattern), Target(rule.ports or ALL_TRAFFIC, rule.destination))
+        return cls(_split_names(rule.pattern), Target(Ports.decode(rule.ports), rule.destination))
 
     @classmethod
     def parse(cls, text: str) -> Grant:
@@ -101,8 +101,7 @@ class Grant(NamedTuple):
         return cls.of(parse_access_rule(text))
 
     def to_rule(self) -> AccessRule:
-        ports = () if self.target.has_all_ports else self.target.ports
-        return AccessRule("+".join(self.names), ports, self.target.destination)
+        return AccessRule("+".join(self.names), self.target.ports.encode(), self.target.destination)
 
     def with_names(self, names: Iterable[str]) -> Grant:
         return Grant(tuple(names), self.target)

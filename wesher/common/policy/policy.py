@@ -19,10 +19,10 @@ from privhelper.rules import matches_name
 from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
 from wesher.common.config.patterns import NameIndex, PatternIndex
+from wesher.common.config.ports import ALL_PORTS, ALL_TRAFFIC, Ports
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
-from wesher.common.policy.ports import ALL_PORTS, ALL_TRAFFIC, Ports, merge_ports, subtract_ports
 
 _MAX_REMEMBERED_SOURCES: Final = 4096
 
@@ -255,7 +255,7 @@ class Policy:
 
     def find_open_ports(self, source: Source, destination: Network | None = None) -> Ports:
         """Return the ports that are open to `source` on the node itself, or at every address of `destination`."""
-        return subtract_ports(ALL_TRAFFIC, self.find_closed_ports(source, Target(ALL_TRAFFIC, destination)))
+        return ALL_TRAFFIC - self.find_closed_ports(source, Target(ALL_TRAFFIC, destination))
 
     def allows(self, source: Source, target: Target) -> bool:
         """Return whether `source` reaches all of `target`."""
@@ -268,16 +268,22 @@ class Policy:
     @cached_property
     def exposed_ports(self) -> Ports:
         """The ports of the node itself that are open to anybody at all."""
-        ports: list[tuple[int, int]] = []
-        for grant in self.grants:
-            if grant.target.destination is None:
-                ports += grant.target.ports
-        return merge_ports(ports)
+        return Ports.union(grant.target.ports for grant in self.grants if grant.target.destination is None)
 
     @cached_property
     def named_ports(self) -> Ports:
         """Those of the `exposed_ports` that a rule lists, and doesn't merely open along with all others."""
         return Policy.granting(grant for grant in self.grants if not grant.target.has_all_ports).exposed_ports
+
+    @property
+    def names_protocols(self) -> bool:
+        """Whether any rule limits a port to TCP or UDP."""
+        return any(grant.target.ports.names_protocol for grant in self.grants)
+
+    def without_protocols(self) -> Policy:
+        """Return the policy that opens each of this one's ports for both TCP and UDP."""
+        grants = [Grant(names, Target(ports.without_protocols(), subnet)) for names, (ports, subnet) in self.grants]
+        return replace(self, rules=Policy.granting(grants).rules)
 
     def restrict_to(self, subnet: Network) -> Policy:
         """Return what this node, as a gateway, lets into `subnet`. Each grant has a destination within that."""
@@ -323,7 +329,7 @@ class Policy:
         def list_gained_targets(access: _Access, earlier_access: _Access | None) -> list[Target]:
             targets = []
             for target in access.targets:
-                ports = earlier_access.find_closed_ports(target) if earlier_access else merge_ports(target.ports)
+                ports = earlier_access.find_closed_ports(target) if earlier_access else Ports.union([target.ports])
                 if ports:
                     targets.append(Target(ports, target.destination))
             return list(dict.fromkeys(targets))
@@ -407,23 +413,20 @@ def _index_positions(grants: Sequence[Grant]) -> PatternIndex[list[int]]:
 
 def _find_uncovered(wanted: Target, granted: Sequence[Target]) -> Ports:
     """Return the ports of `wanted` that the `granted` targets leave closed at any address of its destination."""
-    open_ports: list[tuple[int, int]] = []
+    open_ports = []
     partial_targets = []
     for target in granted:
         if target.applies_to(wanted.destination):
-            open_ports += target.ports
+            open_ports.append(target.ports)
         elif wanted.applies_to(target.destination):
             partial_targets.append(target)
 
-    ports = subtract_ports(wanted.ports, open_ports)
+    ports = wanted.ports - Ports.union(open_ports)
     if not ports or not partial_targets or wanted.destination is None:
         return ports
 
     # Rules for the parts of a subnet may cover it together, so try each half on its own.
-    uncovered: list[tuple[int, int]] = []
-    for half in wanted.destination.subnets():
-        uncovered += _find_uncovered(Target(ports, half), partial_targets)
-    return merge_ports(uncovered)
+    return Ports.union(_find_uncovered(Target(ports, half), partial_targets) for half in wanted.destination.subnets())
 
 
 def _intersect_patterns(first: Sequence[str], second: Sequence[str]) -> list[str]:

@@ -250,7 +250,7 @@ class TunnelReport:
     source_ip        the address from which the tunnel's packets come, if that is not the advertised one; 127.0.0.1
                      if they come over TCP
     refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty string
-    open_ports       the ranges of ports that the sender's --allow opens to the member; None if it may send anything
+    open_ports       the ranges of TCP ports that the sender's --allow opens to the member; None if it may send all
     """
 
     handshake_age: int | None = None

@@ -41,14 +41,15 @@ from privhelper.addressing import Address, Network
 from privhelper.netlink import Change, Netlink, connect
 from privhelper.options import Pinned
 from wesher.common.config.guests import GuestAddress
-from wesher.common.config.options import DISCARD_PORT, join_ports
+from wesher.common.config.options import DISCARD_PORT
 from wesher.common.config.patterns import NameIndex
+from wesher.common.config.ports import Ports
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.common.policy.grants import Target
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import Ports, merge_ports
+from wesher.common.ranges import Ranges, merge_ranges
 from wesher.launcher.firewall.guard import list_own_addresses
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import untracked_flows
@@ -243,8 +244,9 @@ def _describe_sets(table: str, pinned: Pinned, admissions: _Admissions) -> dict[
         sets[name] = [nft.add_address_set(table, name, overlay, 0)]
     for _, target in admissions.node_openings:  # there is one for every grant, even if it only names guests
         if not target.has_all_ports:
-            name = _name_port_set(target.ports)
-            sets[name] = nft.add_port_ranges(table, name, merge_ports(target.ports), 0)
+            for ranges in _list_port_ranges(target).values():
+                name = _name_port_set(ranges)
+                sets[name] = nft.add_port_ranges(table, name, merge_ranges(ranges), 0)
     return sets
 
 
@@ -420,13 +422,19 @@ def _admit(leg: _Leg, overlay: Network, set_name: str, target: Target) -> Iterat
     if target.has_all_ports:
         yield conditions + nft.accept()
         return
-    is_to_port = nft.match_field_in_set(leg.server_port, _name_port_set(target.ports))
-    for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+    for protocol, ranges in _list_port_ranges(target).items():
+        is_to_port = nft.match_field_in_set(leg.server_port, _name_port_set(ranges))
         yield nft.match_protocol(protocol) + conditions + is_to_port + nft.accept()
 
 
-def _name_port_set(ports: Ports) -> str:
-    text = join_ports(ports).replace("+", "_")
+def _list_port_ranges(target: Target) -> dict[int, Ranges]:
+    """Return the target's ports by the number of their protocol. A protocol without any is left out."""
+    ranges = {socket.IPPROTO_TCP: target.ports.select("tcp"), socket.IPPROTO_UDP: target.ports.select("udp")}
+    return {protocol: some for protocol, some in ranges.items() if some}
+
+
+def _name_port_set(ports: Ranges) -> str:
+    text = str(Ports.of(ports)).replace("+", "_")
     if len(ports) > _MAX_PORTS_IN_NAME:  # a name has at most 255 bytes
         text = sha256(text.encode()).hexdigest()
     return f"ports_{text}"

@@ -11,9 +11,10 @@ from wesher.common.config.guests import select_guest_nets
 from wesher.common.config.options import describe_value
 from wesher.common.config.settings import Settings
 from wesher.common.policy.narrowing import leaves_open, narrow
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts
 from wesher.owner.changes.lockout import Lockout, LockoutGuard
-from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.nodes import NodeChange, is_too_old_for
 
 
 class Closure(NamedTuple):
@@ -39,12 +40,17 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
 
     # If one of our logins comes from a guest that `wanted` drops, keep that guest, or we would lock ourselves out.
     # The node then `stays_open`, because it still allows more than is wanted.
-    wanted_with_our_guests = guard.keep_guests(node, wanted)
-    closing_values = narrow(present, wanted_with_our_guests)
+    enforceable = guard.keep_guests(node, wanted)
+
+    # A node that knows no protocols in rules keeps such a port for both, if it has it open now.
+    if is_too_old_for(node, Policy.of(wanted)):
+        enforceable = enforceable.with_values({"allow": Policy.of(enforceable).without_protocols().format_rules()})
+
+    closing_values = narrow(present, enforceable)
     narrowed = present | closing_values  # the node's settings afterwards
     return Closure(
         change=NodeChange.of(present, list_changes(present, closing_values)),
-        stays_open=leaves_open(narrowed, wanted) or wanted_with_our_guests != wanted,
+        stays_open=leaves_open(narrowed, wanted) or enforceable != wanted,
         lockout=guard.find_lockout(node, new=narrowed, served=node.guests) if closing_values else None,
     )
 

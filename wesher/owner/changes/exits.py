@@ -23,11 +23,12 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address
 from wesher.common.config.options import NO_RULES
 from wesher.common.config.patterns import NameIndex
+from wesher.common.config.ports import ALL_TRAFFIC
 from wesher.common.findings import Finding, warning
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.exit_filter import ExitFilter, PublicAddress
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import ALL_TRAFFIC, describe_ports, intersect_ports, subtract_ports
+from wesher.common.ranges import intersect_ranges
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner.changes.hubs import GuestChange
@@ -98,10 +99,10 @@ class ExitChange:
                 new_ports = after.get(address, ALL_TRAFFIC)
                 if old_ports == new_ports:
                     continue
-                if closed := subtract_ports(old_ports, new_ports):
-                    addresses_by_effect.setdefault(f"closes {describe_ports(closed)}", []).append(address)
-                if opened := subtract_ports(new_ports, old_ports):
-                    addresses_by_effect.setdefault(f"OPENS {describe_ports(opened)}", []).append(address)
+                if closed := old_ports - new_ports:
+                    addresses_by_effect.setdefault(f"closes {closed.describe()}", []).append(address)
+                if opened := new_ports - old_ports:
+                    addresses_by_effect.setdefault(f"OPENS {opened.describe()}", []).append(address)
 
             for effect, addresses in addresses_by_effect.items():
                 labels = [self._address_labels[address] for address in addresses]
@@ -263,6 +264,6 @@ def _make_filter(
     reassigned_addresses = {entry.address for entry in entries if (entry.node, entry.address) not in old_pairs}
     for entry in old_entries:
         if entry.node not in node_infos and entry.address not in reassigned_addresses:
-            public_ports = intersect_ports(entry.public_ports, file.select_public_ports(entry.node))
+            public_ports = intersect_ranges(entry.public_ports, file.select_public_ports(entry.node))
             entries.append(replace(entry, allow=NO_RULES, public_ports=public_ports))
     return ExitFilter().restrict(entries)

@@ -11,6 +11,7 @@ from wesher.common.config.changes import Change
 from wesher.common.config.settings import Settings
 from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Facts
 
 
 @dataclass(frozen=True)
@@ -70,3 +71,8 @@ class NodeChange:
     def opens_to_guests(self) -> bool:
         """Whether a node that leaves every port open gets its first guests."""
         return bool(self.after.guests) and not self.before.guests and self.after.is_wide_open
+
+
+def is_too_old_for(node: Facts, policy: Policy) -> bool:
+    """Return whether the node's release can't enforce these rules."""
+    return policy.names_protocols and not node.knows_protocols

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from wesher.common.config.patterns import NameIndex
+from wesher.common.config.ports import PortRange, Ports
 from wesher.common.mesh_file.inventory import matches, suggest
 from wesher.common.output.messages import CommandError
 from wesher.owner import terminal
@@ -22,7 +23,7 @@ class _Question(NamedTuple):
     """One argument of the command: a name, pattern or group, with the port that follows it, if any."""
 
     word: str
-    port: int | None
+    port: Ports | None
 
     @classmethod
     def parse(cls, argument: str) -> _Question:
@@ -30,9 +31,11 @@ class _Question(NamedTuple):
         word, colon, port = argument.partition(":")
         if not colon:
             return cls(word, None)
-        if not re.fullmatch("[1-9][0-9]{0,4}", port) or int(port) > 65535:
-            raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432")
-        return cls(word, int(port))
+        with suppress(ValueError):
+            first, last, protocol = PortRange.parse(port)
+            if first == last:
+                return cls(word, Ports.one(first, protocol))
+        raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432 or ns1:53/udp")
 
 
 def show_access(project: Project, words: Sequence[str], source: str, *, as_json: bool) -> None:

@@ -14,9 +14,8 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from wesher.common.config.expiry import format_expiry
-from wesher.common.config.options import join_ports
 from wesher.common.config.patterns import PatternIndex
-from wesher.common.policy.grants import Target
+from wesher.common.config.ports import PROTOCOLS, Ports
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Name, abbreviate_list
@@ -130,10 +129,10 @@ class AccessView:
         self._answers: list[str] = []  # the sentences about single ports
         self._guest_labels: dict[tuple[object, ...], list[str]] = {}  # the cache of `_label_guests`
 
-    def add(self, destination: Destination, ports: Sequence[int | None]) -> None:
+    def add(self, destination: Destination, ports: Sequence[Ports | None]) -> None:
         """Add the rows for the rules that open these `ports` of the destination, and a sentence about each port.
 
-        None among the `ports` stands for all ports. It adds a row for every rule, but no sentence.
+        Each of the `ports` is a single one, or None for all. None adds a row for every rule, but no sentence.
         """
         self._destinations.append(destination)
         # If a hub has failed, its guests are missing, and a port could wrongly be called closed.
@@ -145,11 +144,25 @@ class AccessView:
             permissions = list(self._list_permissions(destination, port))
             added += [permission for permission in permissions if permission not in added]  # ports may share a rule
             if port is not None and knows_all_guests:
-                self._answers.append(self._describe_port(destination, port, permissions))
-                self._answers += self._exits.describe_port(destination.names, port)
+                self._answers += self._answer(destination, port)
         self._permissions += added
 
-    def _list_permissions(self, destination: Destination, port: int | None) -> Iterator[Permission]:
+    def _answer(self, destination: Destination, port: Ports) -> Iterator[str]:
+        """Yield the sentences about one port. If it names no protocol, and the rules treat TCP and UDP differently,
+        each of those gets its own."""
+        variants = [Ports.of(port.select(protocol), protocol) for protocol in PROTOCOLS if port.select(protocol)]
+        if len({tuple(self._list_admitted(destination, variant)) for variant in variants}) == 1:
+            variants = [port]
+        for variant in variants:
+            yield self._describe_port(destination, variant)
+            yield from self._exits.describe_port(destination.names, variant)
+
+    def _list_admitted(self, destination: Destination, port: Ports) -> list[str]:
+        """Return the labels of the selected devices that the rules let through to a port."""
+        permissions = self._list_permissions(destination, port)
+        return list(dict.fromkeys(name for permission in permissions for name in permission.admits))
+
+    def _list_permissions(self, destination: Destination, port: Ports | None) -> Iterator[Permission]:
         """Yield a row of the table for each of the destination's rules.
 
         Given a `port`, only the rules that open it on the node itself are included. With --from, a rule is left out if
@@ -167,7 +180,7 @@ class AccessView:
             target = admission.grant.target  # the ports and the network that the rule opens
             if port:
                 opens_node_itself = target.applies_to(locate(node, policy))
-                if not opens_node_itself or not target.intersect(Target.at(port)):
+                if not opens_node_itself or not target.ports & port:
                     continue
 
             # A rule without a destination opens the whole node, and the subnets behind it, apart from the guests'
@@ -196,7 +209,7 @@ class AccessView:
             yield Permission(
                 node=destination.label,
                 destination=str(target.destination) if target.destination else None,
-                ports=None if target.has_all_ports else join_ports(target.ports),
+                ports=None if target.has_all_ports else str(target.ports),
                 rule=self._groups.describe(admission.grant.names) if policy.is_filtering else None,
                 admits=admitted,
                 subnets=[str(subnet) for subnet in subnets],
@@ -287,20 +300,20 @@ class AccessView:
         """The distinct values of `reach` among the selected guests. Many share one, which is then only tested once."""
         return {served.guest.reach for served in self._selected_guests}
 
-    def _describe_port(self, destination: Destination, port: int, permissions: Sequence[Permission]) -> str:
+    def _describe_port(self, destination: Destination, port: Ports) -> str:
         """Return a sentence that says who can reach one port."""
         subject = f"Port {port} of {destination.label}"
-        if port in self._own_ports:
+        number = port[0].first
+        if number in self._own_ports:
             return f"{subject} is one of wesher's own, to which no access rule applies."
 
-        names = dict.fromkeys(name for permission in permissions for name in permission.admits)
-        admitted = abbreviate_list(list(names), _MAX_NAMES)
+        admitted = abbreviate_list(self._list_admitted(destination, port), _MAX_NAMES)
         if not admitted:
             return f"{subject} is closed to {self._from_option or 'all other nodes'}."
 
         # The rules admit somebody, but the host's own firewalls (`ingress`) may still drop the connection.
         facts = self._fleet.facts.get(destination.label)
-        if facts and facts.ingress and (dropping := facts.ingress.list_dropping(port)):
+        if facts and facts.ingress and port.select("tcp") and (dropping := facts.ingress.list_dropping(number)):
             return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
         return f"{subject} is open to {admitted}."
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from privhelper.addressing import Network
 from wesher.common.config.changes import BY_VARIABLE
-from wesher.common.config.options import join_ports
+from wesher.common.config.ports import Ports
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.owner.changes.comparison import list_kinds_of_node
 from wesher.owner.fleet.guest_routes import describe_new_subnets, select_guest_routes
@@ -92,12 +92,10 @@ def compare_public(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
     """Yield the changes to the nodes' public ports and addresses."""
     # There is a pattern for each section of either file. Its label is for the user, such as "db1" or "other web*".
     for label, pattern in list_kinds_of_node(old, new).items():
-        old_ports = old.select_public_ports(pattern)
-        new_ports = new.select_public_ports(pattern)
+        old_ports = Ports.of(old.select_public_ports(pattern))
+        new_ports = Ports.of(new.select_public_ports(pattern))
         if old_ports != new_ports:
-            yield Difference(
-                f"public-ports of {label}", join_ports(old_ports) or "none", join_ports(new_ports) or "none"
-            )
+            yield Difference(f"public-ports of {label}", str(old_ports) or "none", str(new_ports) or "none")
 
     old_addresses = old.public_addresses
     new_addresses = new.public_addresses

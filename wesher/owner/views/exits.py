@@ -11,10 +11,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from wesher.common.config.options import join_ports
+from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.policy.exit_filter import ExitFilter
-from wesher.common.policy.ports import ALL_TRAFFIC, Ports, intersect_ports
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner.fleet.guests import ServedGuest
@@ -72,18 +71,18 @@ class ExitView:
             for node, address in dict.fromkeys(node_addresses):
                 names_by_ports: dict[Ports, list[str]] = {}
                 for name, ports_by_address in open_ports_by_guest.items():
-                    ports = intersect_ports(ports_by_address[address], asked_ports)
+                    ports = ports_by_address[address] & asked_ports
                     names_by_ports.setdefault(ports, []).append(str(name))
                 for ports, names in names_by_ports.items():
-                    text = "all" if ports == ALL_TRAFFIC else join_ports(ports) or "none"
+                    text = "all" if ports == ALL_TRAFFIC else str(ports) or "none"
                     yield ExitAccess(node, str(address), text, hub, names)
 
-    def describe_port(self, nodes: Collection[str], port: int) -> Iterator[str]:
+    def describe_port(self, nodes: Collection[str], port: Ports) -> Iterator[str]:
         """Yield a sentence for each exit through which guests can reach this port at a public address of the `nodes`.
 
         The caller has just named the destination and the port, so the sentences only say "it".
         """
-        for access in self.list_access(nodes, asked_ports=((port, port),)):  # a range of one port
+        for access in self.list_access(nodes, asked_ports=port):
             if access.ports != "none":
                 guests = abbreviate_list(access.admits, 20)
                 yield f"At {access.address}, the exit of {access.via} lets {guests} through to it."

@@ -61,7 +61,7 @@ def test_a_group_that_several_sections_name_is_listed_once() -> None:
     sections = "".join(write_section(title, allow=[f"@staff:{len(title)}"]) for title in ("w*", "we*", "web*", "web1*"))
     file = parse_mesh_file((write_company([]) + sections + write_section("web1", allow=["@staff:99"])).encode())
     policy = file.select_policy("web1")
-    assert policy.find_open_ports(policy.interpret(TEAM_2)) == ((2, 5), (99, 99))
+    assert str(policy.find_open_ports(policy.interpret(TEAM_2))) == "2-5+99"
 
 
 _RULES = st.builds(
@@ -77,7 +77,7 @@ def test_the_short_form_of_rules_means_the_same(texts: list[str]) -> None:
     rules = tuple(map(parse_access_rule, texts))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(options, "MAX_ACCESS_CHARS", 0)
-        patch.setattr(options, "MAX_PORT_RANGES", 2)
+        patch.setattr("wesher.common.config.ports.MAX_PORT_RANGES", 2)
         short_form = format_access_rules(rules)
     assert short_form.count("anna+bob") <= 1
     assert digest_policy(Policy.parse(short_form)) == digest_policy(Policy(rules))

@@ -29,7 +29,7 @@ rule = st.builds(
     "{}{}{}".format,
     st.sampled_from(["*", "anna", "anna*", "WEB1+db*", "web*"]),
     st.sampled_from(["", "", ":192.168.7.0/25", ":192.168.7.0/24", ":192.168.7.200"]),
-    st.sampled_from(["", ":22", ":22+443", ":400-500"]),
+    st.sampled_from(["", ":22", ":22+443", ":400-500", ":22/tcp", ":22/udp+443", ":*/tcp", ":*"]),
 )
 rules = st.just("none") | st.lists(rule, max_size=3).map(",".join)
 
@@ -39,9 +39,9 @@ def list_open(text: str) -> set[tuple[object, ...]]:
     names = ("anna", "anna-mac", "web1", "web2", "db1", "other")
     targets = (None, ip_address("192.168.7.5"), ip_address("192.168.7.200"), ip_address("192.168.7.201"))
     return {
-        (name, target, port)
-        for name, target, port in product(names, targets, (0, 22, 443, 500, 8080))
-        if not parsed or any(matches_name(one.names, name) and is_open_to(one, target, port) for one in parsed)
+        (name, *packet)
+        for name, *packet in product(names, targets, (0, 22, 443, 500, 8080), ("tcp", "udp"))
+        if not parsed or any(matches_name(one.names, name) and is_open_to(one, *packet) for one in parsed)
     }
 
 

@@ -17,6 +17,7 @@ from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.findings import Finding
 from wesher.common.firewalls.foreign_rules import (
+    EVERY_PORT,
     BaseChain,
     Packet,
     Rule,
@@ -30,7 +31,7 @@ from wesher.common.host.files import read_text
 from wesher.common.host.users import has_capability
 from wesher.common.policy.grants import FromGuest
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import ALL_PORTS, Ports, intersect_ports, subtract_ports
+from wesher.common.ranges import Ranges, intersect_ranges, subtract_ranges
 from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.exits import read_exits
 from wesher.gateway.foreign_tables import ListingError, read_base_chains
@@ -54,15 +55,15 @@ def read_configured_ingress(settings: Settings, net: Network | None = None) -> I
     return read_ingress(settings.get_text("interface"), net or settings.parse("overlay-net"), own_ports, guest_ports)
 
 
-def _list_guest_ports(policy: Policy) -> dict[Network, Ports]:
-    """Return the ports of this host that are open to any guest of another node, by the guests' network."""
+def _list_guest_ports(policy: Policy) -> dict[Network, Ranges]:
+    """Return the TCP ports of this host that are open to any guest of another node, by the guests' network."""
     ports_by_net = {}
     for net in select_guest_nets([route.network for route in policy.accepted], policy.guests):
         open_ports: set[tuple[int, int]] = set()
         for guest in policy.guests:
             if guest.address in net:
-                open_ports.update(policy.find_open_ports(FromGuest(guest.name)))
-        ports_by_net[net] = intersect_ports(open_ports, ALL_PORTS)
+                open_ports.update(policy.find_open_ports(FromGuest(guest.name)).select("tcp"))
+        ports_by_net[net] = intersect_ranges(open_ports, EVERY_PORT)
     return ports_by_net
 
 
@@ -98,7 +99,7 @@ def _list_guest_flows(policy: Policy, interface: str) -> list[Flow]:
 
 
 def read_ingress(
-    interface: str, net: Network, own_ports: Iterable[int], guest_ports: Mapping[Network, Ports] = {}
+    interface: str, net: Network, own_ports: Iterable[int], guest_ports: Mapping[Network, Ranges] = {}
 ) -> Ingress:
     """Return what this host's other firewalls do with the packets that arrive on `interface` from the overlay `net`.
 
@@ -153,7 +154,7 @@ def _make_new_connection_packet(interface: str, net: Network) -> Packet:
         destination=net,
         state="new",
         protocol="tcp",
-        ports=ALL_PORTS,
+        ports=EVERY_PORT,
     )
 
 
@@ -164,7 +165,7 @@ def _make_reply_packet(interface: str, net: Network) -> Packet:
 
 
 def _find_against_guests(
-    bases: Iterable[BaseChain], tcp: Packet, guest_ports: Mapping[Network, Ports]
+    bases: Iterable[BaseChain], tcp: Packet, guest_ports: Mapping[Network, Ranges]
 ) -> Iterator[Firewall]:
     """Yield each firewall that closes some of the `guest_ports` to the guests but not to the nodes. That happens if it
     was opened for the overlay net, and not for the interface. `tcp` stands for the nodes' packets."""
@@ -172,14 +173,14 @@ def _find_against_guests(
         if base.hook != "input":
             continue
         for guest_net, ports in guest_ports.items():
-            open_to_nodes = subtract_ports(tcp.ports, _find_dropped(base, tcp))
-            guest_tcp = tcp._replace(source=guest_net, ports=intersect_ports(ports, open_to_nodes))
+            open_to_nodes = subtract_ranges(tcp.ports, _find_dropped(base, tcp))
+            guest_tcp = tcp._replace(source=guest_net, ports=intersect_ranges(ports, open_to_nodes))
             if _find_dropped(base, guest_tcp):
                 firewall = describe_firewall(base, guest_tcp, guest_tcp._replace(protocol="udp"))
                 yield replace(firewall, source=guest_net)
 
 
-def _find_dropped(base: BaseChain, packet: Packet) -> Ports:
+def _find_dropped(base: BaseChain, packet: Packet) -> Ranges:
     return find_dropped_ports(base.chains, base.name, base.policy, packet)
 
 
@@ -189,7 +190,7 @@ def _exclude_translated(packet: Packet, prerouting_chains: Iterable[BaseChain]) 
     translated: list[tuple[int, int]] = []
     for base in prerouting_chains:
         translated += find_translated_ports(base.chains, base.name, packet)
-    return packet._replace(ports=subtract_ports(packet.ports, translated))
+    return packet._replace(ports=subtract_ranges(packet.ports, translated))
 
 
 def describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:

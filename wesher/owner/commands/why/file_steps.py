@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from privhelper.addressing import Address, Network
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.options import describe_value
+from wesher.common.config.ports import Ports
 from wesher.common.findings import Finding, broken, ok, unknown
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.parser import MeshFile
@@ -136,7 +137,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
     # If the file denies it too, applying the file wouldn't help, so that is the fault to name.
     fault_in_file = None
     if not file.select_policy(name.raw).allows(source, target):
-        rule = Grant((source_name,), target)
+        rule = Grant((source_name,), Target(Ports.one(question.port), target.destination))
         values = {"name": name, "other_name": question.source, "target": question.target, "rule": str(rule)}
         fault_in_file = Fault.FILE_LACKS_RULE(**values)
         # If a must-deny assertion forbids the connection, it is closed on purpose, so don't suggest adding a rule.

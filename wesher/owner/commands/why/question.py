@@ -30,7 +30,9 @@ class Arguments(NamedTuple):
     def parse(cls, inventory: Inventory, source: str, target: str) -> Arguments:
         """Split and normalize the arguments. Raises CommandError for whatever the file alone shows to be wrong."""
         host, _, port_text = target.lower().rpartition(":")
-        port = _parse_port_if_valid(port_text)
+        if port_text.endswith("/udp"):
+            raise CommandError("why can only test TCP; for the rules about a UDP port, see: wesher-owner access")
+        port = _parse_port_if_valid(port_text.removesuffix("/tcp"))
         if not host or port is None:
             raise CommandError("write DESTINATION:PORT with a port number from 1 to 65535, such as db1:5432")
 

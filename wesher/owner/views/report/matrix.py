@@ -16,9 +16,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
+from wesher.common.config.ports import NO_PORTS, Ports
 from wesher.common.policy.grants import FromNode, Source, contains
 from wesher.common.policy.policy import Policy
-from wesher.common.policy.ports import Ports
 from wesher.owner.fleet.access import Access, identify_guest, locate
 from wesher.owner.fleet.fleet import NodeState
 from wesher.owner.views.report.devices import Device, Mesh, group_by
@@ -81,7 +81,7 @@ class Matrix:
         self._cell_cache: dict[tuple[object, ...], _Cells] = {}  # many nodes have the same rules
 
         # Until a rule opens it, a cell is closed. It is unknown for a guest whose hub hasn't answered.
-        self._default_cells: list[Ports | None] = [()] * len(mesh.devices)
+        self._default_cells: list[Ports | None] = [NO_PORTS] * len(mesh.devices)
         for guest in mesh.guests:
             if guest.server is None or guest.server.name not in mesh.fleet.facts:
                 self._default_cells[guest.number] = None
@@ -137,7 +137,7 @@ class Matrix:
         """
         closed_rows = []
         for row in self.rows:
-            if row.subnet is None and self.get_ports(row, column) == ():
+            if row.subnet is None and self.get_ports(row, column) == NO_PORTS:
                 remainder = row.drop(without)
                 if remainder.devices:
                     closed_rows.append(remainder)
@@ -202,7 +202,7 @@ class Matrix:
                 # Whatever the rules open, a node can't use it without a route through this gateway.
                 for name, source in self._mesh.nodes.items():
                     if cells[source.number] and self._access.lacks_route(name, node.name, part):
-                        cells[source.number] = ()
+                        cells[source.number] = NO_PORTS
                 yield _Row(subnet=part, cells=tuple(cells))
 
     def _compute_cells(self, node: str, policy: Policy, destination: Network | None, network: Network) -> _Cells:

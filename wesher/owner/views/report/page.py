@@ -9,7 +9,7 @@ from hashlib import sha256
 from operator import attrgetter
 from pathlib import Path
 
-from wesher.common.policy.ports import ALL_TRAFFIC
+from wesher.common.config.ports import ALL_TRAFFIC
 from wesher.common.wording.text import abbreviate_list, shorten
 from wesher.owner.fleet.endpoints import Result
 from wesher.owner.fleet.fleet import Fleet

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.rules import matches_name
+from tests.unit.common.policy.oracle import is_open_to
 from tests.unit.owner.fake_hosts import report_rules
 from tests.unit.owner.views.report.company import NET, OFFICE, make_fleet
 from wesher.owner.fleet.members import Silence, Verdict
@@ -67,10 +68,11 @@ def test_every_cell_agrees_with_the_rules_and_the_routes(drawn: tuple, reach: tu
         else:
             is_routed = address not in OFFICE or name in ("anna", "hub1", "office1")
         is_open = not rules or any(
-            name and matches_name(rule.names, name) and rule.covers(port) and address in (rule.destination or [address])
-            for rule in rules
+            name and matches_name(rule.names, name) and is_open_to(rule, address, port) for rule in rules
         )
-        is_shown = any(low <= port <= high for low, high in matrix.get_ports(row, matrix.column_of[source]))
+        is_shown = any(
+            low <= port <= high for low, high in matrix.get_ports(row, matrix.column_of[source]).select("tcp")
+        )
         assert is_shown == (is_routed and is_open)
 
 
