@@ -7,7 +7,7 @@ import selectors
 import subprocess
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import IO, Final, NamedTuple, cast
 
@@ -40,6 +40,18 @@ class Outcome(NamedTuple):
         return [line for line in lines if line and not line.endswith(" ...")]
 
 
+class Deadline:
+    """The moment `timeout_s` from now."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self._end = time.monotonic() + timeout_s
+
+    @property
+    def has_passed(self) -> bool:
+        return time.monotonic() > self._end
+
+
 def exchange(
     command: Sequence[str],
     data: bytes = b"",
@@ -65,76 +77,130 @@ def exchange(
     """
     if shows_errors:
         command = [*_WITH_STDERR_ON_TERMINAL, *command]
-    is_detached = not (may_ask or in_background)
-    deadline = time.monotonic() + timeout_s
-    child = subprocess.Popen(  # noqa: S603 - the mesh file names no programs
-        command,
-        bufsize=0,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env={**os.environ, **variables},
-        start_new_session=is_detached,
-        process_group=0 if in_background else None,  # 0 creates a new group
-    )
-
-    with ExitStack() as stack:
-        stack.callback(_stop, child)
-        pipes = _Pipes(child, data, stack)
-        while True:
-            has_exited = child.poll() is not None
-            was_any_ready = pipes.transfer(may_wait=not has_exited)
-            if has_exited and not was_any_ready:  # we have read all that it wrote before it exited
-                return Outcome(child.returncode, bytes(pipes.output), pipes.errors.decode(errors="replace"))
-            if len(pipes.output) + len(pipes.errors) > max_bytes:
-                raise Unresponsive("it sends too much")
-            if time.monotonic() > deadline or cancelled.is_set():
-                raise Unresponsive(f"no answer within {timeout_s:.0f} s")
+    deadline = Deadline(timeout_s)
+    program = Program(command, variables=variables, may_ask=may_ask, in_background=in_background, max_bytes=max_bytes)
+    program.send(data)
+    program.end_input()
+    program.wait(deadline)
+    return program.outcome
 
 
-class _Pipes:
-    """Feeds `data` to a child, and collects its `output` and `errors`. The `stack` closes whatever is still open."""
+class Program:
+    """A running program, whose pipes never block us. `output` and `errors` collect what it prints during `wait`.
 
-    def __init__(self, child: subprocess.Popen[bytes], data: bytes, stack: ExitStack) -> None:
+    The arguments are those of `exchange`. Raises OSError if the program can't be started.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        variables: Mapping[str, str] = {},
+        may_ask: bool = False,
+        in_background: bool = False,
+        max_bytes: int = MAX_BYTES,
+    ) -> None:
         self.output = bytearray()
         self.errors = bytearray()
-        self._unsent = memoryview(data)
+        self.is_input_ended = False
+        self._unsent = memoryview(b"")
+        self._max_bytes = max_bytes
 
-        self._selector = stack.enter_context(selectors.PollSelector())
-        for stream, event, buffer in (
-            (child.stdin, selectors.EVENT_WRITE, None),
-            (child.stdout, selectors.EVENT_READ, self.output),
-            (child.stderr, selectors.EVENT_READ, self.errors),
-        ):
-            pipe = stack.enter_context(cast("IO[bytes]", stream))
+        is_detached = not (may_ask or in_background)
+        self._child = subprocess.Popen(  # noqa: S603 - the mesh file names no programs
+            command,
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env={**os.environ, **variables},
+            start_new_session=is_detached,
+            process_group=0 if in_background else None,  # 0 creates a new group
+        )
+        self._stdin = cast("IO[bytes]", self._child.stdin)
+        self._stdout = cast("IO[bytes]", self._child.stdout)
+        self._stderr = cast("IO[bytes]", self._child.stderr)
+        for pipe in (self._stdin, self._stdout, self._stderr):
             os.set_blocking(pipe.fileno(), False)
-            self._selector.register(pipe, event, buffer)
 
-    def transfer(self, *, may_wait: bool) -> bool:
+    @property
+    def outcome(self) -> Outcome:
+        """The outcome of a program that has exited."""
+        return Outcome(self._child.returncode, bytes(self.output), self.errors.decode(errors="replace"))
+
+    def send(self, data: bytes) -> None:
+        """Add `data` to the input that `wait` feeds to the program."""
+        self._unsent = memoryview(bytes(self._unsent) + data)
+
+    def end_input(self) -> None:
+        """Have `wait` close the program's input once all of it has been sent."""
+        self.is_input_ended = True
+
+    def wait(self, deadline: Deadline, until: Callable[[], bool] = lambda: False) -> bool:
+        """Move data through the pipes. Return True once `until()` holds, or False once the program has exited.
+
+        Raises Unresponsive if the deadline passes, the program prints too much, or the event `cancelled` is set. Unless
+        this returns True, it stops the program.
+        """
+        with ExitStack() as stack:
+            stack.callback(self.stop)
+            while not until():
+                has_exited = self._child.poll() is not None
+                was_any_ready = self._transfer(may_wait=not has_exited)
+                if has_exited and not was_any_ready:  # we have read all that it wrote before it exited
+                    return False
+                if len(self.output) + len(self.errors) > self._max_bytes:
+                    raise Unresponsive("it sends too much")
+                if deadline.has_passed or cancelled.is_set():
+                    raise Unresponsive(f"no answer within {deadline.timeout_s:.0f} s")
+            stack.pop_all()
+        return True
+
+    def _transfer(self, *, may_wait: bool) -> bool:
         """Move one chunk through each pipe that is ready, close those that are done, and return whether any was ready.
 
         If this `may_wait`, it blocks briefly until one is, so that the caller's loop doesn't spin.
         """
-        if not may_wait:
-            timeout_s = 0.0
-        elif self._selector.get_map():  # some pipe is still open
-            timeout_s = _POLL_INTERVAL_S
-        else:  # all pipes are closed, so we only wait for the child to exit
-            timeout_s = _EXIT_POLL_INTERVAL_S
-        ready = self._selector.select(timeout_s)
+        if self.is_input_ended and not self._unsent:
+            self._stdin.close()
+
+        with selectors.PollSelector() as selector:
+            if self._unsent:
+                selector.register(self._stdin, selectors.EVENT_WRITE)
+            for pipe, buffer in ((self._stdout, self.output), (self._stderr, self.errors)):
+                if not pipe.closed:
+                    selector.register(pipe, selectors.EVENT_READ, buffer)
+
+            if not may_wait:
+                timeout_s = 0.0
+            elif selector.get_map():
+                timeout_s = _POLL_INTERVAL_S
+            else:  # we only wait for the child to exit
+                timeout_s = _EXIT_POLL_INTERVAL_S
+            ready = selector.select(timeout_s)
 
         for key, _ in ready:
             if key.events == selectors.EVENT_WRITE:
                 self._unsent = _write_some(key.fd, self._unsent)
-                is_done = not self._unsent
-            else:
-                chunk = os.read(key.fd, _CHUNK_BYTES)
+            elif chunk := os.read(key.fd, _CHUNK_BYTES):
                 key.data.extend(chunk)  # the buffer that was registered with this pipe
-                is_done = not chunk
-            if is_done:
-                self._selector.unregister(key.fd)
+            else:
                 cast("IO[bytes]", key.fileobj).close()
         return bool(ready)
+
+    def stop(self) -> None:
+        """Close the pipes, terminate the program, and kill it if that doesn't work within a second.
+
+        SIGTERM comes first, because a prompt then restores the terminal's echo. A local sudo belongs to root, so we may
+        be unable to stop it at all.
+        """
+        for pipe in (self._stdin, self._stdout, self._stderr):
+            pipe.close()
+        for send_signal in (self._child.terminate, self._child.kill):
+            with suppress(PermissionError, subprocess.TimeoutExpired):
+                send_signal()
+                self._child.wait(1)
+                return
 
 
 def _write_some(fd: int, data: memoryview) -> memoryview:
@@ -146,19 +212,6 @@ def _write_some(fd: int, data: memoryview) -> memoryview:
     except BrokenPipeError:
         return data[:0]
     return data[written_bytes:]
-
-
-def _stop(child: subprocess.Popen[bytes]) -> None:
-    """Terminate the child, and kill it if that doesn't work within a second.
-
-    SIGTERM comes first, because a prompt then restores the terminal's echo. A local sudo belongs to root, so we may be
-    unable to stop it at all.
-    """
-    for stop in (child.terminate, child.kill):
-        with suppress(PermissionError, subprocess.TimeoutExpired):
-            stop()
-            child.wait(1)
-            return
 
 
 def run_on_terminal(command: Sequence[str]) -> Outcome:

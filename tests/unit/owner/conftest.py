@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,7 @@ from wesher.common.service.running_helper import RunningHelper
 from wesher.owner import process, terminal
 from wesher.owner.local import this_node
 from wesher.owner.remote import connection, handshake, paths, session, ssh
+from wesher.owner.remote.lasting import LastingRpc
 
 
 def _run_without_passphrase(words: Sequence[str]) -> process.Outcome:
@@ -23,12 +25,19 @@ def _run_without_passphrase(words: Sequence[str]) -> process.Outcome:
     return process.exchange(command)
 
 
+def _answer_one_request(_rpc: LastingRpc, command: Sequence[str], *arguments: Any, **options: Any) -> process.Outcome:
+    """Stand in for a `wesher rpc --lasting` that exits after each request. remote/test_lasting.py has real ones."""
+    words = [word.removesuffix(" --lasting") for word in command if word != "--lasting"]
+    return connection.exchange(words, *arguments, **options)  # type: ignore[attr-defined]
+
+
 @pytest.fixture
 def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Desk:
     """This computer is the node `laptop`, and every wait takes a few rounds."""
     desk = Desk(tmp_path, capsys)
     monkeypatch.setattr(ssh, "exchange", desk.network.exchange)
     monkeypatch.setattr(connection, "exchange", desk.network.exchange)
+    monkeypatch.setattr(LastingRpc, "start", _answer_one_request)
     monkeypatch.setattr(paths, "look_up", desk.network.look_up)
     monkeypatch.setattr(paths, "find_source_address", lambda _: desk.network.source_address)
     monkeypatch.setattr(handshake, "shake_hands", desk.network.shake_hands)

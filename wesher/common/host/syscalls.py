@@ -4,6 +4,7 @@ conda-forge's is."""
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import socket
 from typing import Final
@@ -11,6 +12,9 @@ from typing import Final
 from privhelper.sandbox import LIBC, check_libc_result
 
 _MFD_CLOEXEC: Final = 1
+_MFD_ALLOW_SEALING: Final = 2
+_F_ADD_SEALS: Final = 1033
+_F_SEAL_GROW: Final = 4
 _FALLOC_FL_KEEP_SIZE: Final = 1
 IN_ATTRIB: Final = 0x4  # which includes the loss of a link, as when the file is replaced
 IN_CLOSE_WRITE: Final = 0x8
@@ -25,6 +29,15 @@ def make_memfd(name: str, content: bytes = b"") -> int:
     """Return the file descriptor of an in-memory file with `content`, positioned at its start. Raises OSError."""
     fd = _check_fd(LIBC.memfd_create(name.encode(), _MFD_CLOEXEC))
     os.pwrite(fd, content, 0)
+    return fd
+
+
+def make_bounded_memfd(name: str, max_bytes: int) -> int:
+    """Return the file descriptor of an in-memory file that can't grow beyond `max_bytes`. It has that size from the
+    start, but only what is written takes memory. Raises OSError."""
+    fd = _check_fd(LIBC.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
+    os.ftruncate(fd, max_bytes)
+    fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_GROW)
     return fd
 
 

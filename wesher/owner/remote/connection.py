@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from wesher.common.output.messages import CommandError
 from wesher.owner.process import Outcome, Unresponsive, exchange
+from wesher.owner.remote.lasting import LastingRpc
 from wesher.owner.remote.shell import frame_command, strip_noise
 
 SSH_FAILED: Final = 255
@@ -158,6 +159,7 @@ class Connection:
     connect_timeout_s: int = 15  # unless the user's configuration has its own
     is_shared_with_user: bool = False  # the master is at the user's own ControlPath, and stays open
     failure: _Failure | None = None  # repeated for a while, instead of trying again
+    rpc: LastingRpc = field(default_factory=LastingRpc)  # must not outlive the login that has started it
     _name: str = field(default_factory=lambda: secrets.token_hex(6))  # %C ignores which jump host an address is behind
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -222,8 +224,13 @@ class Connection:
     def is_open(self) -> bool:
         return os.path.exists(self._socket)
 
-    def run(self, words: Sequence[str], data: bytes, timeout_s: float, max_bytes: int) -> Outcome:
-        """Run a command on the host, with `data` as its input. Log in if necessary, but without the terminal."""
+    def run(
+        self, words: Sequence[str], data: bytes, timeout_s: float, max_bytes: int, *, is_lasting: bool = False
+    ) -> Outcome:
+        """Run a command on the host, with `data` as its input. Log in if necessary, but without the terminal.
+
+        If it `is_lasting`, the command is `wesher rpc --lasting`, which stays for `ask_again`.
+        """
         self._require_consent()
         was_open = self.is_open
         if not was_open:
@@ -238,10 +245,17 @@ class Connection:
             options += ["-oSessionType=default", "-oStdinNull=no", "-oForkAfterAuthentication=no"]
         command = [*self._make_command(*options), frame_command(words)]
 
-        done = strip_noise(exchange(command, data, timeout_s, variables=_NO_QUESTIONS, max_bytes=max_bytes))
+        start = self.rpc.start if is_lasting else exchange
+        done = strip_noise(start(command, data, timeout_s, variables=_NO_QUESTIONS, max_bytes=max_bytes))
         if done.status == SSH_FAILED and not was_open:  # without a master, this ssh had to log in, and has failed
             return self._record_failure(done.errors, was_asking_allowed=False)
         return done
+
+    def ask_again(self, request: bytes, timeout_s: float) -> Outcome | None:
+        """Send a request to the `wesher rpc --lasting` that `run` has started. Return None if that isn't running."""
+        self._require_consent()
+        done = self.rpc.ask(request, timeout_s)
+        return None if done is None else strip_noise(done)
 
     def open(self, *, may_ask: bool) -> Outcome | None:
         """Log in, unless the connection is open already. Return None on success, or else the failed login's outcome.
@@ -308,6 +322,7 @@ class Connection:
     def close(self) -> None:
         """Stop our own master connection if it is running. One that is shared with the user's own ssh stays open, and
         we only stop using it. The next command logs in again."""
+        self.rpc.stop()
         self.is_shared_with_user = False
         if self.is_open:
             with suppress(Unresponsive):

@@ -31,6 +31,7 @@ from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import process, terminal
 from wesher.owner.login_path import LoginPath
+from wesher.owner.remote import lasting
 from wesher.owner.remote.connection import (
     PATIENT_CONNECT_TIMEOUT_S,
     RATE_LIMIT_S,
@@ -119,6 +120,7 @@ class Session:
         names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
         # The user can list the names or destinations whose ssh servers may prompt them, as for a password.
         prompting_hosts = os.environ.get(PROMPTS_VARIABLE, "").split(",")
+        max_lasting = lasting.make_room()
         for name in names:
             login = logins[name]
             connection = Connection(
@@ -128,7 +130,7 @@ class Session:
                 allows_prompts=name in prompting_hosts or login.destination in prompting_hosts,
                 is_suspect=self._watchlist.is_suspect,
             )
-            self.hosts[name] = Host(name, login, connection)
+            self.hosts[name] = Host(name, login, connection, keeps_rpc=len(self.hosts) < max_lasting)
 
         objections, _ = self.try_each(self._watchlist.find_objection, names)
         for name, objection in objections.items():
@@ -285,17 +287,13 @@ class Session:
             if name in self.working:
                 dismissed.append(self.hosts.pop(name))
         for host in dismissed:
-            if not host.connection.is_shared_with_user:
-                host.connection.close()
+            _release(host.connection)
 
     def disconnect(self, keep: Collection[Connection] = ()) -> None:
         """Close all connections, apart from those to `keep`, and those that are borrowed from the user's own ssh."""
-        closing = []
-        for connection in self._connections:
-            if connection not in keep and not connection.is_shared_with_user:
-                closing.append(connection)
+        closing = [connection for connection in self._connections if connection not in keep]
         with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
-            list(pool.map(Connection.close, closing))
+            list(pool.map(_release, closing))
 
     @property
     def _connections(self) -> list[Connection]:
@@ -425,6 +423,13 @@ class Session:
         logged_in = [name for name, host in self.hosts.items() if host.is_logged_in]
         paths, _ = self.try_each(Host.observe_path, logged_in)
         return {name: path for name, path in paths.items() if path}
+
+
+def _release(connection: Connection) -> None:
+    """End what we run over a connection, and close it unless it is borrowed from the user's own ssh."""
+    connection.rpc.stop()
+    if not connection.is_shared_with_user:
+        connection.close()
 
 
 def _has_any_connected(probes: Iterable[process.Outcome]) -> bool:

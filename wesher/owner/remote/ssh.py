@@ -110,13 +110,14 @@ class Host:
 
     name: str
     login: Login
-    connection: Connection  # unused for this computer
+    connection: Connection  # for this computer, only its `rpc` is used
     root: Root = Root.ALREADY
     uses_ticket: bool = False  # sudo still remembers the user, which only holds on our terminal
     password: str = field(default="", repr=False)
     delay_s: float = 0  # what the probe took, since a slow shell or sudo holds up every command
     is_logged_in: bool = False  # as root, whatever has failed since
     reported_path: LoginPath | None = None  # of our login, by the host's own word
+    keeps_rpc: bool = True  # whether one `wesher rpc` takes all requests, instead of one for each
 
     def ask(self, request: object, kind: type[_T], timeout_s: float = ANSWER_TIMEOUT_S) -> _T:
         """Send a request to `wesher rpc`, and return its answer, which must be of this `kind`."""
@@ -126,11 +127,11 @@ class Host:
     def ask_for_any(self, request: object, kinds: Sequence[type], timeout_s: float = ANSWER_TIMEOUT_S) -> object:
         """Send a request to `wesher rpc`, and return its answer, which may be of any of these `kinds`. Raises HostError
         for a refusal or an invalid answer."""
-        done = self.run(["wesher", "rpc"], protocol.encode(request), timeout_s)
+        done = self._send_request(protocol.encode(request), timeout_s)
         try:
             answer = protocol.decode(done.output, *kinds, protocol.Refusal)
         except ValueError:
-            if done.status == _USAGE_STATUS and "wesher: error: " in done.errors:
+            if _is_usage_error(done):
                 raise TooOld("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
             raise self.explain(done, "its answer is invalid") from None
 
@@ -139,6 +140,26 @@ class Host:
                 raise InContainer(answer.text)
             raise Refused(answer)
         return answer
+
+    def _send_request(self, request: bytes, timeout_s: float) -> Outcome:
+        """Pass a request to the host's lasting `wesher rpc`, which is started if need be, and return the outcome."""
+        if not self.keeps_rpc:
+            return self.run(["wesher", "rpc"], request, timeout_s)
+
+        ask_again = self.connection.rpc.ask if self.login.is_local else self.connection.ask_again
+        try:
+            done = ask_again(request, timeout_s + self.delay_s)
+        except Unresponsive as error:
+            raise Unreachable(str(error)) from None
+        if done is not None:
+            return done
+
+        words, data = self._elevate(_make_wesher_command(self.login, "rpc", "--lasting"), request)
+        done = self.run_as_user(words, data, timeout_s, is_lasting=True)
+        if _is_usage_error(done) and "--lasting" in done.errors:  # an older wesher, which hasn't read the request
+            self.keeps_rpc = False
+            return self.run(["wesher", "rpc"], request, timeout_s)
+        return done
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
         """Run a command as root, and return its outcome. Raises HostError unless it exits with status 0."""
@@ -178,7 +199,10 @@ class Host:
         """Run a command as root, with `data` as its input, and return its outcome, whatever the exit status.
 
         A `wesher` command is directed at this node, which may be in a container or in the host's second mesh.
+
+        A lasting `wesher rpc` exits first, since the command may be an upgrade, which replaces its code.
         """
+        self.connection.rpc.finish()
         if words[0] == "wesher":
             words = _make_wesher_command(self.login, *words[1:])
         words, data = self._elevate(words, data)
@@ -251,15 +275,20 @@ class Host:
         timeout_s: float = ANSWER_TIMEOUT_S,
         *,
         max_bytes: int = protocol.MAX_BYTES,
+        is_lasting: bool = False,
     ) -> Outcome:
-        """Run a command without sudo. Raises Unreachable if it takes too long or prints too much."""
+        """Run a command without sudo. Raises Unreachable if it takes too long or prints too much.
+
+        If it `is_lasting`, the command leads to `wesher rpc --lasting`, and the outcome is that of its first request.
+        """
         timeout_s += self.delay_s  # allow for a slow shell or sudo, as measured by `probe`
         try:
             if self.login.is_local:
                 # `exchange` normally detaches a command from our terminal, but sudo's ticket (its cached
                 # authentication) is tied to that terminal. With `in_background`, the command stays attached.
-                return exchange(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)
-            return self.connection.run(words, data, timeout_s, max_bytes)
+                start = self.connection.rpc.start if is_lasting else exchange
+                return start(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)
+            return self.connection.run(words, data, timeout_s, max_bytes, is_lasting=is_lasting)
         except Unresponsive as error:
             raise Unreachable(str(error)) from None
 
@@ -317,6 +346,10 @@ class Host:
             if not self.proxy and not is_private(address):
                 return str(address)
         return ""
+
+
+def _is_usage_error(done: Outcome) -> bool:
+    return done.status == _USAGE_STATUS and "wesher: error: " in done.errors
 
 
 def _make_wesher_command(login: Login, command: str, *arguments: str) -> list[str]:

@@ -89,6 +89,7 @@ def try_identity(session: Session, host: Host, before: Identity, request: Change
             with terminal.step(host.name, activity, may_ask=host.needs_terminal):
                 answer = retry(IDENTITY_TIMEOUT_S, poll, is_good=lambda answer: isinstance(answer, Identity))
             if isinstance(answer, Identity):
+                host.connection.rpc.finish()  # it was started under the former identity
                 return answer
         except HostError as error:
             session.failures[host.name] = error
