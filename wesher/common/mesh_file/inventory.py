@@ -171,7 +171,14 @@ class Inventory:
         return {served.key for served in self.guest_nets.values() if served.key}
 
     def list_guests_of(self, node_name: str) -> dict[str, GuestEntry]:
-        return {name: guest for name, guest in self.guests.items() if guest.via == node_name}
+        return dict(self._guests_by_hub.get(node_name, {}))
+
+    @cached_property
+    def _guests_by_hub(self) -> Mapping[str, Mapping[str, GuestEntry]]:
+        guests_by_hub: dict[str, dict[str, GuestEntry]] = {}
+        for name, guest in self.guests.items():
+            guests_by_hub.setdefault(guest.via, {})[name] = guest
+        return guests_by_hub
 
     @property
     def owner_keys(self) -> tuple[bytes, ...]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from functools import cache
+from itertools import groupby
 from math import comb
 from operator import attrgetter
 from typing import Final, NamedTuple, TypeVar
@@ -109,8 +110,8 @@ def show_name(name: str) -> str:
 
 def group_by(items: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]:
     groups: dict[_K, list[_T]] = {}
-    for item in items:
-        groups.setdefault(key(item), []).append(item)
+    for value, run in groupby(items, key):  # neighbours usually belong together, so this hashes few keys
+        groups.setdefault(value, []).extend(run)
     return groups
 
 

@@ -11,6 +11,7 @@ of them has an extra port open, it stands out in a row of its own.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from itertools import islice
 from typing import Final, NamedTuple
@@ -42,7 +43,8 @@ _NodeRows = tuple[_Row, ...]
 """All rows of one node: its own, and those of its subnets."""
 
 
-class Group(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Group:
     """A column of the matrix, or a row. A row is about the `devices` themselves, or about a `subnet` behind them."""
 
     id: str
@@ -54,7 +56,7 @@ class Group(NamedTuple):
         """Return the group without this device."""
         if device not in self.devices:
             return self
-        return self._replace(devices=[other for other in self.devices if other is not device])
+        return replace(self, devices=[other for other in self.devices if other is not device])
 
 
 class _Merged(NamedTuple):
@@ -251,13 +253,10 @@ def _get_reach(guest: Device) -> tuple[Network, ...]:
 
 def _split(columns: Iterable[list[Device]], rows: Sequence[_Row]) -> list[list[Device]]:
     """Return the columns, split so that all devices in each have the same open ports in every one of these `rows`."""
-
-    def list_rights(device: Device) -> tuple[Ports | None, ...]:
-        return tuple(row.cells[device.number] for row in rows)
-
+    rights = list(zip(*(row.cells for row in rows), strict=True))  # by the number of the device
     finer_columns: list[list[Device]] = []
     for column in columns:
-        finer_columns += group_by(column, list_rights).values()
+        finer_columns += group_by(column, lambda device: rights[device.number]).values()
     return finer_columns
 
 

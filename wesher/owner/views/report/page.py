@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
+from functools import cache
 from hashlib import sha256
 from operator import attrgetter
 from pathlib import Path
@@ -40,7 +41,13 @@ def render(fleet: Fleet, cut_short: Collection[str] = ()) -> Iterator[str]:
         # Add the user's --file and --key to the commands that the page suggests. Markup, a subclass, is left alone.
         finalize=lambda value: adapt_commands(value) if type(value) is str else value,
     )
-    templates.filters |= {"abbreviate": abbreviate_list, "shorten": shorten, "by_path": _group_by_path}
+    templates.filters |= {
+        "abbreviate": abbreviate_list,
+        "shorten": shorten,
+        "by_path": _group_by_path,
+        "count_devices": lambda groups: sum(len(group.devices) for group in groups),
+    }
+    templates.globals["cache"] = cache
 
     mesh_map = draw_map(mesh)
     style = templates.get_template("page.css").render(cards=mesh_map.cards)
