@@ -25,6 +25,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from functools import cached_property
+from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import MAX_NAME, Address, Network, is_edge
@@ -55,6 +56,8 @@ LOCAL: Final = "local"
 
 HEAD_KEYS: Final = ("overlay-net", "owners", "publisher")
 _SERVICE_KEYS: Final = ("podman", "docker", "kubectl", "unit")  # each names the container or unit that runs a node
+_MAX_NESTED_MEMBERS: Final = 1_000_000  # in the whole file: a group of 1,000 within each of 1,000 others
+
 LOGIN_KEYS: Final = ("ssh", *_SERVICE_KEYS, "sudo")
 
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
@@ -149,7 +152,8 @@ def make_ssh_fingerprint(key: str) -> str:
 class Inventory:
     """All that the mesh file says apart from settings.
 
-    A node's login in `nodes` is None if the file says that it has none. The names of `groups` begin with @.
+    A node's login in `nodes` is None if the file says that it has none. The names of `groups` begin with @, and
+    their members are names and patterns, including those of the groups that they contain.
     """
 
     net: Network | None = None
@@ -301,7 +305,7 @@ def _take_groups_and_nodes(tables: Mapping[str, Any], head: Inventory, locate: L
                     raise ValueError(f"{address} is also the address of {holders[address].lower()}")
                 check_node_name(name)
             addresses[name.lower()] = address
-    return replace(head, groups=groups, nodes=nodes, addresses=addresses)
+    return replace(head, groups=_flatten_groups(groups, locate), nodes=nodes, addresses=addresses)
 
 
 def _list_guest_hosts(titles: Iterable[str], nodes: Mapping[str, Login | None]) -> set[str]:
@@ -373,12 +377,43 @@ def _read_members(group: str, value: object) -> list[str]:
         raise ValueError(f'the group {group} needs its members, as in members = ["anna", "ops-*"]')
     members = require_list("members", value)
     for member in members:
-        if member.startswith("@"):
-            raise ValueError(f"{member!r} is not a node's name or a pattern; a group cannot contain another")
+        if member.startswith("@"):  # `_flatten_groups` checks it
+            continue
         if not NAME_PATTERN.fullmatch(member):
             raise ValueError(f"{member!r} is not a node's name or a pattern; give each name its own quotes")
         parse_access_rule(_refuse_final_dot(member))
     return members
+
+
+def _flatten_groups(groups: Mapping[str, list[str]], locate: Locate) -> dict[str, list[str]]:
+    """Return the groups, with each group among their members replaced by that one's members.
+
+    Raises ValueError if such a group doesn't exist, if a group contains itself, or if the result is too large.
+    """
+    subgroups = {name: [member for member in members if member.startswith("@")] for name, members in groups.items()}
+    for name, members in subgroups.items():
+        if unknown := [member for member in members if member not in groups]:
+            with locate(name, "members"):
+                raise ValueError(f"there is no group {unknown[0]}{suggest(unknown[0], groups.keys() - {name})}")
+    try:
+        innermost_first = list(TopologicalSorter(subgroups).static_order())
+    except CycleError as error:
+        cycle = error.args[1][::-1]
+        with locate(cycle[0], "members"):
+            raise ValueError(f"a group cannot contain itself, but {shorten(' contains '.join(cycle), 200)}") from None
+
+    flat = dict(groups)
+    members_left = _MAX_NESTED_MEMBERS
+    for name in innermost_first:
+        if not subgroups[name]:
+            continue
+        members_left -= sum(len(flat[subgroup]) for subgroup in subgroups[name])
+        if members_left < 0:
+            with locate(name, "members"):
+                raise ValueError(f"groups take over {_MAX_NESTED_MEMBERS:,} members from others; use patterns")
+        members = [pattern for member in groups[name] for pattern in flat.get(member, [member])]
+        flat[name] = list(dict.fromkeys(members))
+    return flat
 
 
 def _take_login(table: dict[str, Any]) -> Login | None:
