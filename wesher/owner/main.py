@@ -7,7 +7,7 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final, NamedTuple, NoReturn
 
 import click
@@ -15,9 +15,9 @@ from click.core import ParameterSource
 
 from privhelper.addressing import Address, Network
 from wesher.common.admission.grants import parse_expiry, parse_pattern
-from wesher.common.config import expiry
 from wesher.common.config.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
 from wesher.common.host import clock
+from wesher.common.host.deadlines import parse_deadline
 from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_key, parse_guest_net
 from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.output.messages import UserError
@@ -30,6 +30,7 @@ from wesher.owner.commands.access import show_access
 from wesher.owner.commands.apply import apply_file
 from wesher.owner.commands.comparison import compare_files
 from wesher.owner.commands.guest_config import show_config
+from wesher.owner.commands.guest_extend import extend_guest
 from wesher.owner.commands.guest_new_key import replace_key
 from wesher.owner.commands.plan import show_plan
 from wesher.owner.commands.report import write_report
@@ -492,7 +493,7 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
 @click.option(
     "--range", "addresses", metavar="ADDR/MASK", callback=_parsing(parse_address_range), help="At these addresses."
 )
-@click.option("--expires", metavar="DURATION", callback=_parsing(parse_expiry), help="For this long, such as 90d.")
+@click.option("--expires", metavar="WHEN", callback=_parsing(parse_expiry), help="Until then: 90d or 2027-06-30.")
 @click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
 @_at
 @_via
@@ -581,6 +582,20 @@ def guest() -> None:
     """
 
 
+_expires: Final = partial(
+    click.option,
+    "--expires",
+    "expires_at",
+    metavar="WHEN",
+    callback=_parsing(lambda text: parse_deadline(text, clock.wall())),
+    help="When its access ends: 12h, 2w, friday, 2027-01-15 or '2027-01-15 17:00'. A day counts until its end, in this "
+    "computer's time zone.",
+)
+_no_apply: Final = click.option(
+    "--no-apply", "is_file_only", is_flag=True, help="Only write the file, for your CI to apply."
+)
+
+
 @guest.command("add")
 @click.argument("name", callback=_parsing(check_guest_name))
 @click.option(
@@ -592,13 +607,7 @@ def guest() -> None:
 )
 @click.option("--names", "has_names", is_flag=True, help="Answer its DNS queries, so it knows the nodes as NAME.mesh.")
 @click.option("--exit", "has_exit", is_flag=True, help="Route its Internet traffic through that node. Implies --names.")
-@click.option(
-    "--expires",
-    "expires_at",
-    metavar="DURATION",
-    callback=_parsing(lambda text: expiry.from_duration(text, clock.wall())),
-    help="End its access after this long, such as 12h or 7d.",
-)
+@_expires()
 @click.option(
     "--output",
     metavar="FILE",
@@ -621,7 +630,7 @@ def guest() -> None:
     callback=_parsing(parse_guest_net),
     help="For a node's first guest: the network of their addresses. Defaults to an unused /22.",
 )
-@click.option("--no-apply", "is_file_only", is_flag=True, help="Only write the file, for your CI to apply.")
+@_no_apply
 @_yes
 @_open
 @click.pass_obj
@@ -644,6 +653,20 @@ def config(project: Project, name: str) -> None:
     Then its endpoint is tested with a handshake. Exits with status 4 if the endpoint is certainly wrong.
     """
     show_config(project, name)
+
+
+@guest.command()
+@click.argument("name", shell_complete=_complete_node)
+@_expires(required=True)
+@_no_apply
+@_yes
+@click.pass_obj
+def extend(project: Project, name: str, expires_at: int, *, is_file_only: bool, yes: bool) -> None:
+    """Let a guest's access last longer, even if it has expired.
+
+    A duration counts from now. The device keeps its configuration.
+    """
+    extend_guest(project, name, expires_at, is_file_only=is_file_only, yes=yes)
 
 
 @guest.command("new-key")

@@ -83,7 +83,7 @@ def test_guest_add_says_when_a_device_will_lose_its_dns(office: Office) -> None:
     assert re.search(f"{TOMORROW}.*DNS", office.add("dora", "--names --expires 24h").screen, re.DOTALL)
 
 
-@pytest.mark.parametrize("duration", ["7", "0d", "-1d", "1w", "1.5d", "d", "999999d", "2030-01-08"])
+@pytest.mark.parametrize("duration", ["7", "0d", "-1d", "1y", "1.5d", "d", "999999d", "2020-01-08"])
 def test_a_bad_duration_is_a_usage_error(desk: Desk, duration: str) -> None:
     done = desk.run(f"guest add dora --expires={duration}")
     assert (done.status, "No such option" in done.screen) == (2, False)
@@ -198,3 +198,57 @@ def test_apply_cuts_off_a_guest_that_such_a_hub_serves_after_its_time(unreliable
     for _ in range(2):
         assert unreliable.desk.run("apply --yes").status == 1
         assert unreliable.list_served() == {"anna-mac": None}
+
+
+# --- guest extend
+
+
+def test_an_expired_guest_is_extended_with_one_command(office: Office) -> None:
+    office.now += 8 * DAY_S
+    office.desk.file.write_text(office.desk.file.read_text().replace(NEXT_WEEK, f"{NEXT_WEEK}  # see ticket 7"))
+    done = office.desk.succeed("guest extend carl --expires '2030-02-01 17:00Z'")
+
+    assert "will last until Friday, 2030-02-01" in done.asked[0]
+    assert "\nexpires = 2030-02-01T17:00:00Z  # see ticket 7\n" in office.desk.file.read_text()
+    assert office.list_served() == {"anna-mac": None, "carl": TODAY + 31 * DAY_S + 17 * 3600}
+    office.desk.succeed("plan")
+    office.desk.succeed("guest extend carl --expires '2030-02-01 17:00Z'")  # as after an interruption
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        ("carl --expires 1d", "lasts until"),
+        ("anna-mac --expires 2w", "does not expire"),
+        ("karl --expires 2w", "carl?"),
+    ],
+)
+def test_extending_never_shortens(office: Office, words: str, cause: str) -> None:
+    before = office.desk.file.read_text(), office.list_served()
+    done = office.desk.run(f"guest extend {words}")
+    assert (done.status, cause in done.screen) == (1, True)
+    assert (office.desk.file.read_text(), office.list_served()) == before
+
+
+@pytest.mark.parametrize("obstacle", ["declined", "hub down", "revoked"])
+def test_an_extension_that_fails_changes_nothing(office: Office, obstacle: str) -> None:
+    text = office.desk.file.read_text()
+    if obstacle == "declined":
+        office.desk.refused = "Apply"
+    elif obstacle == "hub down":
+        office.hub1.fall_silent()
+    else:
+        office.desk.succeed("revoke carl")
+        office.desk.file.write_text(text)  # an old checkout
+        office.desk.succeed("trust")
+    served = office.list_served()
+
+    assert office.desk.run("guest extend carl --expires 2w").status != 0
+    assert (office.desk.file.read_text(), office.list_served()) == (text, served)
+
+
+def test_an_extension_can_be_left_to_the_ci(office: Office) -> None:
+    office.desk.succeed("guest extend carl --expires 2w --no-apply")
+    assert office.list_served()["carl"] == TODAY + 7 * DAY_S
+    office.desk.succeed("apply")
+    assert office.list_served()["carl"] == TODAY + 14 * DAY_S

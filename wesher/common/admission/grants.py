@@ -20,8 +20,9 @@ from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import MAX_NAME, Network
 from privhelper.owner import revocation_statement, token_statement, wrap_statement
-from wesher.common.config.options import parse_duration, parse_name_pattern
-from wesher.common.host.clock import seconds_since_2020
+from wesher.common.config.options import parse_name_pattern
+from wesher.common.host.clock import EPOCH_2020, seconds_since_2020
+from wesher.common.host.deadlines import parse_deadline
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wire.limits import SIGNATURE_SIZE
@@ -87,12 +88,13 @@ def covers(prefix: str, name: str) -> bool:
 
 
 def parse_expiry(text: str) -> int:
-    """Return the time that lies a duration such as 90d ahead, in seconds since 2020.
+    """Return the time that a value of --expires stands for, in seconds since 2020.
 
-    Raises ValueError if the duration is invalid or out of range, and CommandError if this host's clock is not set."""
-    duration_s = parse_duration(text)
-    if duration_s > MAX_EXPIRY - seconds_since_2020():
-        raise ValueError(f"'{text}' is out of range; leave it out for no expiry")
-    if seconds_since_2020() < MIN_VALID_TIME_S:
+    Raises ValueError if it is invalid or out of range, and CommandError if this host's clock is not set."""
+    now = seconds_since_2020()
+    if now < MIN_VALID_TIME_S:
         raise CommandError("this host's clock is not set, so the token would have expired already; set the clock")
-    return seconds_since_2020() + duration_s
+    expires_at = parse_deadline(text, EPOCH_2020 + now) - EPOCH_2020
+    if expires_at > MAX_EXPIRY:
+        raise ValueError(f"'{text}' is out of range; leave it out for no expiry")
+    return expires_at

@@ -5,8 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
-from wesher.common.config.options import parse_duration
-
 _EXAMPLE: Final = "2027-01-11T17:00:00Z"
 
 _EARLIEST: Final = datetime(2000, 1, 1, tzinfo=UTC)
@@ -31,11 +29,6 @@ def from_datetime(moment: object) -> int:
 def from_text(text: str) -> int:
     """Parse the result of `format_expiry`. Raises ValueError unless it is a time with a zone, and in range."""
     return from_datetime(datetime.fromisoformat(text))
-
-
-def from_duration(text: str, now: float) -> int:
-    """Return the expiry that lies a duration such as 7d ahead. Raises ValueError if that is malformed or too long."""
-    return check_expiry(int(now + parse_duration(text)))
 
 
 def to_datetime(expires_at: int) -> datetime:

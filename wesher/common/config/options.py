@@ -375,15 +375,6 @@ def parse_seconds(text: str) -> float:
     return float(int(number) * unit_s)
 
 
-def parse_duration(text: str) -> int:
-    """Return the seconds for which something stays valid. Raises ValueError without a unit, since 90 hardly means
-    seconds."""
-    duration_s = int(parse_seconds(text)) if re.fullmatch("[0-9]+[smhd]", text) else 0
-    if not duration_s:
-        raise ValueError(f"{text!r} is not a duration; use a number followed by s, m, h or d, as in 7d")
-    return duration_s
-
-
 def parse_directory(text: str) -> str:
     """Return an absolute path without a trailing slash."""
     return parse_path(text).rstrip("/") or "/"

@@ -25,6 +25,7 @@ from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import Contact, is_dns_name
 from wesher.common.host import clock
+from wesher.common.host.deadlines import describe_deadline
 from wesher.common.host.files import write_file
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet
 from wesher.common.mesh_file.inventory import Inventory
@@ -127,6 +128,9 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
                 f"Every device will connect to {host}. Unless you can move that address to another machine, pass a DNS "
                 f"name to --endpoint, or losing {hub} would mean editing them all."
             )
+
+        if new.expires_at is not None:
+            terminal.say(f"The access of {new.name} will last until {describe_deadline(new.expires_at)}.")
 
         addition = _Addition(project, session, new, after, hub, private_key)
         if new.is_file_only:

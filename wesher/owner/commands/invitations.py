@@ -15,7 +15,8 @@ from wesher.common.admission.grants import Grant
 from wesher.common.admission.statements import Statements
 from wesher.common.admission.token import Invitation, encode_token
 from wesher.common.config.options import describe_value
-from wesher.common.host.clock import format_date
+from wesher.common.host.clock import EPOCH_2020, format_date
+from wesher.common.host.deadlines import describe_deadline
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
@@ -105,6 +106,8 @@ def invite_machines(
             row=(f"admit{until}", f"any {prefix}*", grant.addresses, f"key {key}"),
         )
 
+        if expires_at:
+            terminal.say(f"The token will admit machines until {describe_deadline(EPOCH_2020 + expires_at)}.")
         signing.warnings += _list_token_warnings(signing, grant, file)
         signing.add(decision)
         (signed,) = signing.sign(reach=describe_reach([f"{prefix}*"], file, facts), yes=yes)

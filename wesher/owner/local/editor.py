@@ -13,6 +13,7 @@ import tomllib
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 import tomlkit
@@ -25,7 +26,7 @@ from wesher.common.mesh_file.inventory import LOGIN_KEYS, OwnerEntry
 from wesher.common.mesh_file.syntax import find_line, list_string_spans, outline
 from wesher.common.output.messages import CommandError
 
-_Scalar = str | bool
+_Scalar = str | bool | datetime
 """A single value in the file, such as the false in `ssh = false`."""
 
 
