@@ -1,7 +1,8 @@
-"""Give one text to each parser that is too small for a target of its own: those of keys, of the owner's record, of the
-resolver's and ssh's configuration, and of the host's firewall. Promises:
+"""Give one text to each parser that is too small for a target of its own: those of keys, ports and deadlines, of the
+owner's record, of the resolver's and ssh's configuration, and of the host's firewall. Promises:
 
-- The parsers of keys raise only ValueError, and the others nothing.
+- The parsers of keys, ports and deadlines raise only ValueError, and the others nothing.
+- A deadline is in the future, and ports are the same after they have been stored.
 """
 
 from __future__ import annotations
@@ -12,12 +13,16 @@ from ipaddress import ip_network
 from privhelper.resolvers import parse_resolv_conf
 from wesher.common.admission.encoding import parse_node_keys, parse_signature
 from wesher.common.admission.fingerprint import read_fingerprint
+from wesher.common.config.ports import Ports
 from wesher.common.dns.files import parse_hosts
 from wesher.common.firewalls.foreign_rules import parse_nft
+from wesher.common.host.deadlines import parse_deadline
 from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.launcher.keys import _decode_text, _parse_private_key
 from wesher.owner.remote.connection import _parse_proxy_command, _parse_proxy_jump
 from wesher.owner.signing.record import parse_record
+
+_NOW = 1_800_000_000
 
 
 def check(data: bytes) -> None:
@@ -25,6 +30,11 @@ def check(data: bytes) -> None:
     for parse in (OwnerEntry.parse, parse_node_keys, parse_signature):
         with suppress(ValueError):
             parse(text)
+    with suppress(ValueError):
+        assert parse_deadline(text, _NOW) > _NOW
+    with suppress(ValueError):
+        ports = Ports.parse(text)
+        assert Ports.decode(ports.encode()) == ports
     with suppress(ValueError):
         assert len(_parse_private_key(data)) == 32
 
