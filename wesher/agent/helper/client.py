@@ -101,6 +101,7 @@ class HelperClient:
         self._request_lock = asyncio.Lock()
         self._reading_lock = asyncio.Lock()
         self._has_sent_bye = False
+        self._may_greeting_be_stale = False
         self._pending_reply: asyncio.Future[tuple[int, bytes]] | None = None
 
         connection.setblocking(False)  # noqa: FBT003 - it takes no keywords
@@ -111,6 +112,15 @@ class HelperClient:
         EPROTONOSUPPORT if the helper speaks another version."""
         self._pinned = PinnedPolicy.from_json(await self._read(Topic.GREETING))
         self._parser = PeerParser(self._pinned.backend)
+        return self._pinned
+
+    async def read_rules(self) -> PinnedPolicy:
+        """Return the greeting with the access rules and the guests that are in force now. Root can change those, and
+        the helper then sends an event, so this only asks again after one."""
+        if self._may_greeting_be_stale:
+            self._may_greeting_be_stale = False
+            with suppress(HelperRefused):  # the tunnels are gone
+                self._pinned = PinnedPolicy.from_json(await self._read(Topic.GREETING))
         return self._pinned
 
     async def read_active_peers(self) -> list[Peer]:
@@ -245,6 +255,7 @@ class HelperClient:
         elif subject in LAYOUTS:  # a reply names the operation of its request
             self._complete_request(errno, data[protocol.REPLY.size :])
         else:
+            self._may_greeting_be_stale = True
             self._on_event(Event(subject))
 
     def _complete_request(self, errno: int, result: bytes = b"") -> None:

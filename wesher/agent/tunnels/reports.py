@@ -77,6 +77,10 @@ class TunnelStatusCache:
             for name, peer in sorted(self._peer_sync.active_peers.items())
         ]
 
+    async def read_rules(self) -> PinnedPolicy:
+        """Return the helper's options, with the access rules that are in force. Raises HelperGone."""
+        return await self._helper.read_rules()
+
     async def read_tunnels(self) -> Mapping[bytes, PeerStatus]:
         """Return the status of each peer by its public key. Raises HelperGone."""
         if monotonic() - self._read_at >= MIN_READ_INTERVAL_S:
@@ -129,7 +133,7 @@ class TunnelReporter:
             if isinstance(request, HandshakeRequest):
                 report = make_handshake_reports(await self._tunnels.read_handshakes())
             elif isinstance(request, RulesRequest):
-                report = _report_rules(self._local_node.session.pinned, request)
+                report = _report_rules(await self._tunnels.read_rules(), request)
             else:
                 report = [await self.build_report(request.peer, request.destination)]
         except HelperGone:
@@ -153,7 +157,7 @@ class TunnelReporter:
         if peer is not None:
             tunnels = await self._tunnels.read_tunnels()
             tunnel = tunnels.get(peer.public_key)
-            open_ports = _list_open_ports(self._local_node.session.pinned, peer, destination)
+            open_ports = _list_open_ports(await self._tunnels.read_rules(), peer, destination)
 
         source_ip = None
         if peer is not None and tunnel is not None:
