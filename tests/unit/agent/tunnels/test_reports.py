@@ -31,15 +31,18 @@ class Receiver:
         def find_clock_problem(name: str) -> str:
             return "CLOCK" if name in parts.get("skewed", ()) else ""
 
+        async def read_rules() -> SimpleNamespace:
+            return SimpleNamespace(allow=(), guests=())
+
         peer_sync = SimpleNamespace(active_peers=parts.get("peers", {}), refused=parts.get("refused", ()))
-        session = SimpleNamespace(address=ip_address("10.0.0.1"), pinned=SimpleNamespace(allow=(), guests=()))
+        session = SimpleNamespace(address=ip_address("10.0.0.1"))
         local_node = SimpleNamespace(members_unable_to_read=parts.get("unable", ()), session=session)
         self.reporter = TunnelReporter(
             self.node,
             SimpleNamespace(process_output=lambda: None, dialler=self),
             local_node,
             peer_sync,
-            SimpleNamespace(read_tunnels=parts.get("read_tunnels")),
+            SimpleNamespace(read_tunnels=parts.get("read_tunnels"), read_rules=read_rules),
             find_clock_problem,
         )
 
