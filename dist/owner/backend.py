@@ -26,7 +26,8 @@ TEMPLATES: Final = (ROOT / "wesher/owner/views/report/page.html", ROOT / "wesher
 def list_files() -> set[Path]:
     """Return the source files that the command needs."""
     files: set[Path] = set()
-    pending = [script.partition(":")[0] for script in PROJECT["scripts"].values()]
+    entry_points = [script.partition(":")[0] for script in PROJECT["scripts"].values()]
+    pending = list(entry_points)
     while pending:
         name = pending.pop()
         package = name.rpartition(".")[0]
@@ -36,12 +37,15 @@ def list_files() -> set[Path]:
                 files.add(path)
                 if package:
                     pending.append(package)
-                pending += _list_imports(path)
+                pending += _list_imports(path, within_functions=name in entry_points)
     return files
 
 
-def _list_imports(path: Path) -> Iterator[str]:
-    for node in ast.parse(path.read_bytes()).body:
+def _list_imports(path: Path, *, within_functions: bool) -> Iterator[str]:
+    """Yield what a module imports. An entry point loads its commands on demand, whereas the shared modules do that with
+    what only a node needs."""
+    module = ast.parse(path.read_bytes())
+    for node in ast.walk(module) if within_functions else module.body:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

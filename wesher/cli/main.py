@@ -133,9 +133,15 @@ class DefaultAgentGroup(click.Group):
                 formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in section.items()])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Complete the first word, which may be a command or one of the daemon's options."""
+        """Complete the first word, which may be a command or one of the daemon's options. Commands come from the
+        table, since click would import them all."""
+        if not incomplete.startswith("-"):
+            entries = {name: entry for name, entry in _COMMANDS.items() if entry.summary}
+            names = sorted(name for name in entries if name.startswith(incomplete))
+            return [CompletionItem(name, help=entries[name].summary) for name in names]
+
         agent = self.commands["agent"]
-        group_items = super().shell_complete(ctx, incomplete)
+        group_items = click.Command.shell_complete(self, ctx, incomplete)
         agent_items = agent.shell_complete(click.Context(agent, parent=ctx), incomplete)
         items_by_word = {item.value: item for item in agent_items + group_items}  # both offer --help, for example
         return list(items_by_word.values())

@@ -1,50 +1,40 @@
-"""The entry point of `wesher-owner`. The verb always comes first, and the exit statuses extend those of `wesher`."""
+"""The entry point of `wesher-owner`. The verb always comes first, and the exit statuses extend those of `wesher`.
+
+Imports dominate the start-up time, and the shell runs this module for each Tab. So a command imports its own code, and
+does that first, because `upgrade` may remove the release that it runs from.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
 from functools import partial, wraps
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import click
 from click.core import ParameterSource
 
-from privhelper.addressing import Address, Network
-from wesher.common.admission.grants import parse_expiry, parse_pattern
 from wesher.common.config.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
 from wesher.common.host import clock
 from wesher.common.host.deadlines import parse_deadline
+from wesher.common.host.signals import INTERRUPTING_SIGNALS
 from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_key, parse_guest_net
 from wesher.common.mesh_file.inventory import check_node_name
+from wesher.common.mesh_file.syntax import MAX_FILE_BYTES, decode_mesh_file, parse_toml
 from wesher.common.output.messages import UserError
-from wesher.owner import terminal
-from wesher.owner.commands import adding, approval, founding, guest_add, identity, invitations, removal
-from wesher.owner.commands import owners as ownership
-from wesher.owner.commands import run as running
-from wesher.owner.commands import upgrade as upgrading
-from wesher.owner.commands.access import show_access
-from wesher.owner.commands.apply import apply_file
-from wesher.owner.commands.comparison import compare_files
-from wesher.owner.commands.guest_config import show_config
-from wesher.owner.commands.guest_extend import extend_guest
-from wesher.owner.commands.guest_new_key import replace_key
-from wesher.owner.commands.plan import show_plan
-from wesher.owner.commands.report import write_report
-from wesher.owner.commands.status import show_status
-from wesher.owner.commands.why import command as diagnosing
 from wesher.owner.invocation import Invocation, set_invocation
-from wesher.owner.local.key import OwnerKey
-from wesher.owner.local.project import Project
-from wesher.owner.remote.session import STOP_SIGNALS
-from wesher.owner.rollout.enrolment import Choices
-from wesher.owner.rollout.releases import is_release_file
-from wesher.owner.signing.record import OWNER_KEY_IN_HOME
-from wesher.owner.survey.tokens import Inviter
 from wesher.version import VERSION
+
+if TYPE_CHECKING:
+    from privhelper.addressing import Address, Network
+    from wesher.owner.local.project import Project
+    from wesher.owner.rollout.enrolment import Choices
+
+_NAME_OR_GROUP: Final = re.compile(r"@?[A-Za-z0-9_][A-Za-z0-9_.-]*")
 
 _HEADINGS: Final = {
     "Look at the mesh": ("status", "plan", "access", "why", "report"),
@@ -104,15 +94,28 @@ def _parsing(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Para
 def _complete_node(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Return the file's nodes, guests and groups that start with `incomplete`, for shell completion.
 
-    The file needn't be trusted, since it only has names that mean nothing to a shell. Errors are ignored, because a
-    message would appear in the middle of the user's command.
+    The file is neither checked nor trusted, so only titles that mean nothing to a shell count. Errors are ignored,
+    because a message would appear in the middle of the user's command.
     """
     try:
-        inventory = Project(ctx.find_root().params["path"], OwnerKey("")).read().inventory
-    except (UserError, OSError):
+        with open(ctx.find_root().params["path"], "rb") as file:
+            tables = parse_toml(decode_mesh_file(file.read(MAX_FILE_BYTES + 1)))
+    except (ValueError, OSError):
         return []
-    names = (*inventory.nodes, *inventory.guests, *inventory.groups)
-    return [name for name in names if name.startswith(incomplete) and "*" not in name]
+    titles = [title for title, table in tables.items() if isinstance(table, dict)]
+    return [title for title in titles if title.startswith(incomplete) and _NAME_OR_GROUP.fullmatch(title)]
+
+
+def _parse_token_pattern(text: str) -> str:
+    from wesher.common.admission.grants import parse_pattern
+
+    return parse_pattern(text)
+
+
+def _parse_token_expiry(text: str) -> int:
+    from wesher.common.admission.grants import parse_expiry
+
+    return parse_expiry(text)
 
 
 _nodes: Final = click.argument("nodes", nargs=-1, shell_complete=_complete_node)
@@ -179,6 +182,9 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
         yes: bool,
         **other_arguments: Any,
     ) -> None:
+        from wesher.owner.rollout.enrolment import Choices
+        from wesher.owner.survey.tokens import Inviter
+
         release_files: list[str] = []
         if releases:
             # If the shell expands `--release wesher-*.run` to several files, click takes only the first as the option's
@@ -202,6 +208,8 @@ def _separate_releases(words: Sequence[str]) -> tuple[list[str], list[str]]:
     When a shell expands `--release wesher-*.run`, all files but the first end up among the HOSTS. Raises UsageError for
     any other file, since a commit may have added it to have its name taken for a host.
     """
+    from wesher.owner.rollout.releases import is_release_file
+
     release_files = [word for word in words if is_release_file(word)]
     hosts = [word for word in words if word not in release_files]
     for word in hosts:
@@ -212,6 +220,8 @@ def _separate_releases(words: Sequence[str]) -> tuple[list[str], list[str]]:
 
 def _find_key_path(key_option: str | None) -> str:
     """Return the path of the owner's private key. --key may name that, or the .pub file next to it."""
+    from wesher.owner.signing.record import OWNER_KEY_IN_HOME
+
     if key_option:
         return os.path.abspath(key_option.removesuffix(".pub"))
     return os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
@@ -246,6 +256,12 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
     NODES are names, patterns such as 'web*', or groups such as @admins, and default to all. A HOST is an ssh
     destination where you can become root, `local` for this computer, or NAME=DESTINATION.
     """
+    from wesher.owner import terminal
+    from wesher.owner.local.key import OwnerKey
+    from wesher.owner.local.project import Project
+
+    context.call_on_close(terminal.show_remarks)
+
     is_default_file = context.get_parameter_source("path") is ParameterSource.DEFAULT
     # When a message suggests another command, that command has to repeat these options.
     set_invocation(Invocation(cli.commands, mesh_file=None if is_default_file else path, key_file=key))
@@ -273,6 +289,8 @@ def status(project: Project, nodes: Sequence[str], waived: Sequence[str], *, as_
     named. Each guest-endpoint is tested with a handshake from this computer. Exits with status 4 if a node has a
     problem, differs from the file, or is missing from it.
     """
+    from wesher.owner.commands.status import show_status
+
     show_status(project, nodes, waived, as_json=as_json)
 
 
@@ -305,6 +323,9 @@ def plan(
     With --against, it needs no login or `trust` either, and runs nothing, which makes it safe for a pull request. It
     then also shows changed owners, logins and guests, and deleted assertions.
     """
+    from wesher.owner.commands.comparison import compare_files
+    from wesher.owner.commands.plan import show_plan
+
     if against is None:
         show_plan(project, nodes, cut_off, waived, as_json=as_json)
     elif nodes or cut_off or waived:
@@ -330,6 +351,8 @@ def access(project: Project, nodes: Sequence[str], source: str, *, as_json: bool
 
     To ask about one port, write NODE:PORT, as in db1:5432.
     """
+    from wesher.owner.commands.access import show_access
+
     show_access(project, nodes, source, as_json=as_json)
 
 
@@ -346,6 +369,8 @@ def why(project: Project, source: str, destination: str, *, as_json: bool) -> No
 
     Exits with status 4 if a step is broken, and with 1 if none is, but some could not be tested. Needs no owner key.
     """
+    from wesher.owner.commands.why import command as diagnosing
+
     sys.exit(diagnosing.why(project, source, destination, as_json=as_json))
 
 
@@ -357,6 +382,8 @@ def report(project: Project) -> None:
     Save it, as in `wesher-owner report >~/mesh.html`, and open it in a browser. The page needs no network and has no
     script, but it would guide an attacker, so don't publish it. Exits with status 0 even if it shows problems.
     """
+    from wesher.owner.commands.report import write_report
+
     write_report(project)
 
 
@@ -387,6 +414,8 @@ def apply(
     Exits with status 6 if a member without a login still differs from the file, and prints its fix. Needs an owner key
     only to give a node its guest-key.
     """
+    from wesher.owner.commands.apply import apply_file
+
     apply_file(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
 
 
@@ -397,6 +426,8 @@ def apply(
 @click.pass_obj
 def rename(project: Project, node: str, name: str, *, yes: bool) -> None:
     """Rename a node, or leave it as it was if that would cut it off."""
+    from wesher.owner.commands import identity
+
     identity.change_identity(project, node, name, None, yes=yes)
 
 
@@ -407,6 +438,8 @@ def rename(project: Project, node: str, name: str, *, yes: bool) -> None:
 @click.pass_obj
 def address(project: Project, node: str, address: Address, *, yes: bool) -> None:
     """Give a node a fixed overlay address, which it keeps through a rebuild."""
+    from wesher.owner.commands import identity
+
     identity.change_identity(project, node, None, address, yes=yes)
 
 
@@ -422,6 +455,8 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
 
     To try a release on a few nodes first, name them. The members that are left as they were are listed at the end.
     """
+    from wesher.owner.commands import upgrade as upgrading
+
     upgrading.upgrade(project, words)
 
 
@@ -435,6 +470,8 @@ def run(project: Project, nodes: str, words: Sequence[str], *, yes: bool) -> Non
 
     Unless the command only shows something, you are asked first.
     """
+    from wesher.owner.commands import run as running
+
     sys.exit(running.run(project, nodes.split(","), words, yes=yes))
 
 
@@ -454,6 +491,8 @@ def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, ch
     This creates your key and the mesh file if you have none. List every node of a running mesh; its tunnels stay up.
     Hosts that are in no mesh are added as with `add`.
     """
+    from wesher.owner.commands import founding
+
     founding.init(project, hosts, overlay_net, choices)
 
 
@@ -467,6 +506,8 @@ def add(project: Project, hosts: Sequence[str], choices: Choices) -> None:
     Each has its settings, access rules and address from the file before its first tunnel. The key of a node that it
     replaces is revoked.
     """
+    from wesher.owner.commands import adding
+
     adding.add(project, hosts, choices)
 
 
@@ -482,6 +523,8 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
     Its `wesher join` and `wesher status` print the arguments. Take them from the machine itself, or from someone you
     trust to read them out, because anyone with a token can wait under any name.
     """
+    from wesher.owner.commands import approval
+
     approval.approve(project, name, fingerprint, address, yes=yes)
 
 
@@ -489,11 +532,15 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
 @click.option(
     "--name", metavar="NAME", callback=_parsing(check_node_name), help="The new node's name, instead of its host name."
 )
-@click.option("--for", "prefix", metavar="PREFIX*", callback=_parsing(parse_pattern), help="Admit such names unasked.")
+@click.option(
+    "--for", "prefix", metavar="PREFIX*", callback=_parsing(_parse_token_pattern), help="Admit such names unasked."
+)
 @click.option(
     "--range", "addresses", metavar="ADDR/MASK", callback=_parsing(parse_address_range), help="At these addresses."
 )
-@click.option("--expires", metavar="WHEN", callback=_parsing(parse_expiry), help="Until then: 90d or 2027-06-30.")
+@click.option(
+    "--expires", metavar="WHEN", callback=_parsing(_parse_token_expiry), help="Until then: 90d or 2027-06-30."
+)
 @click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
 @_at
 @_via
@@ -516,6 +563,9 @@ def invite(
     A node that joins with a plain token waits for `approve`, even if you have chosen its --name. With --for 'web-*',
     any number of machines with such names admit themselves, until the token expires or you revoke 'web-*'.
     """
+    from wesher.owner.commands import invitations
+    from wesher.owner.survey.tokens import Inviter
+
     if prefix is None and (addresses or expires):
         raise click.UsageError("--range and --expires belong to a token that admits machines; add --for 'PREFIX*'")
     if name and prefix:
@@ -545,6 +595,8 @@ def remove(project: Project, names: Sequence[str], *, yes: bool, cut_off: Sequen
     one. Exits with status 1 if a node answers, but can't be stopped. A guest is revoked, and taken out of its groups
     and the nodes' settings.
     """
+    from wesher.owner.commands import removal
+
     removal.remove(project, names, cut_off, yes=yes)
 
 
@@ -559,6 +611,8 @@ def revoke(project: Project, names: Sequence[str], *, yes: bool, cut_off: Sequen
     A NAME can also be a key, or the pattern of a token, such as 'web-*'. A node's login is removed from the file, and
     its settings stay. A guest's section is removed, and its place in groups and rules stays.
     """
+    from wesher.owner.commands import removal
+
     removal.revoke(project, names, cut_off, yes=yes)
 
 
@@ -641,6 +695,8 @@ def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
     a node nor into the file. Needs no owner key. Exits with status 4 if the device was added, but a handshake shows
     that its endpoint is certainly wrong.
     """
+    from wesher.owner.commands import guest_add
+
     guest_add.add_guest(project, guest_add.NewGuest(**arguments), yes=yes)
 
 
@@ -652,6 +708,8 @@ def config(project: Project, name: str) -> None:
 
     Then its endpoint is tested with a handshake. Exits with status 4 if the endpoint is certainly wrong.
     """
+    from wesher.owner.commands.guest_config import show_config
+
     show_config(project, name)
 
 
@@ -666,6 +724,8 @@ def extend(project: Project, name: str, expires_at: int, *, is_file_only: bool, 
 
     A duration counts from now. The device keeps its configuration.
     """
+    from wesher.owner.commands.guest_extend import extend_guest
+
     extend_guest(project, name, expires_at, is_file_only=is_file_only, yes=yes)
 
 
@@ -680,6 +740,8 @@ def new_key(project: Project, node: str, *, yes: bool, cut_off: Sequence[str]) -
     Use this if somebody else may have the key. Each device must be edited afterwards. If NODE itself was broken into,
     revoke it first; it gets the new key once you have rebuilt it.
     """
+    from wesher.owner.commands.guest_new_key import replace_key
+
     replace_key(project, node, cut_off, yes=yes)
 
 
@@ -692,6 +754,8 @@ def owners() -> None:
 @click.pass_obj
 def list_owners(project: Project) -> None:
     """Show the owners in the file."""
+    from wesher.owner.commands import owners as ownership
+
     ownership.list_owners(project)
 
 
@@ -699,6 +763,8 @@ def list_owners(project: Project) -> None:
 @click.pass_obj
 def keygen(project: Project) -> None:
     """Print your public key for `owners add`, and create the key if you have none."""
+    from wesher.owner import terminal
+
     terminal.show_verbatim(project.key.create_if_missing().line)
 
 
@@ -711,6 +777,8 @@ def add_owner(project: Project, key: str, *, yes: bool) -> None:
 
     KEY is the line from their `owners keygen`, in quotes, or a file with that line outside the git repository.
     """
+    from wesher.owner.commands import owners as ownership
+
     ownership.add_owner(project, key, yes=yes)
 
 
@@ -726,6 +794,8 @@ def remove_owner(project: Project, owner: str, *, yes: bool, cut_off: bool) -> N
     that they approved are listed, so that you can `approve` them first. Their tokens stop working, along with the nodes
     that these admitted.
     """
+    from wesher.owner.commands import owners as ownership
+
     ownership.remove_owner(project, owner, yes=yes, cut_off=cut_off)
 
 
@@ -738,6 +808,8 @@ def replace_owners(project: Project, nodes: Sequence[str], *, yes: bool) -> None
 
     You don't need the old key. Nodes without a login are locked out and, if you name NODES, so are all others.
     """
+    from wesher.owner.commands import owners as ownership
+
     ownership.replace_owners(project, nodes, yes=yes)
 
 
@@ -747,7 +819,7 @@ def _interrupt(*_: object) -> NoReturn:
     A second signal must not keep the connections from being closed. It gets an empty handler, because with SIG_IGN,
     Python would print a traceback for one that has already arrived.
     """
-    for number in STOP_SIGNALS:
+    for number in INTERRUPTING_SIGNALS:
         signal.signal(number, lambda *_: None)
     raise KeyboardInterrupt
 
@@ -786,16 +858,18 @@ def _run_cli(arguments: Sequence[str]) -> _Ending:
 
 
 def run_command(arguments: Sequence[str]) -> int:
-    """Run a command, show what the nodes have said and then any error, and return the exit status."""
+    """Run a command, show any error, and return the exit status."""
     ending = _run_cli(arguments)
-    terminal.show_remarks()
 
     lines = []
     if ending.error_text:
         lines.append(f"wesher-owner: error: {ending.error_text}")
     for note in getattr(ending.failure, "__notes__", ()):
         lines += note.splitlines()
-    terminal.say(*lines)
+    if lines:
+        from wesher.owner import terminal
+
+        terminal.say(*lines)
     return ending.status
 
 
@@ -804,7 +878,7 @@ def main() -> NoReturn:
 
     SIGTERM and SIGHUP are treated like Ctrl-C, so that the command can close its connections and say what it has done.
     """
-    for number in STOP_SIGNALS:
+    for number in INTERRUPTING_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _interrupt)
     sys.exit(run_command(sys.argv[1:]))

@@ -10,7 +10,8 @@ from __future__ import annotations
 import tomllib
 
 from wesher.common.config.options import parse_access_rules
-from wesher.common.mesh_file.parser import decode_mesh_file, parse_mesh_file
+from wesher.common.mesh_file.parser import parse_mesh_file
+from wesher.common.mesh_file.syntax import decode_mesh_file
 from wesher.owner.local.editor import Editor, edit_text
 
 _MAX_ERROR_CHARS = 500

@@ -13,6 +13,7 @@ import pytest
 
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
+from wesher.cli import main
 from wesher.cli.options import complete_guest, complete_member
 
 
@@ -61,6 +62,11 @@ def test_the_words_that_can_follow_are_offered(line: str, expected: set[str]) ->
     found = complete(line)
     assert expected <= found
     assert all(word.startswith(line.rsplit(" ", maxsplit=1)[-1]) for word in found)
+
+
+def test_commands_are_offered_without_loading_them_and_hidden_ones_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "import_module", None)
+    assert [item.value for item in main.cli.shell_complete(click.Context(main.cli), "s")] == ["set", "status"]
 
 
 def test_hidden_options_are_not_offered() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.owner.desk import Desk
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.common.mesh_file.parser import MAX_FILE_BYTES
+from wesher.common.mesh_file.syntax import MAX_FILE_BYTES
 from wesher.owner.local.editor import Editor, edit_text
 from wesher.owner.main import run_command
 from wesher.owner.process import Outcome

@@ -25,7 +25,9 @@ for name in "prctl pyroute2 pyseccomp landlockpy jeepney cryptography h11 pygmen
 for name in "O_PATH O_TMPFILE getresuid memfd_create pidfd_open pipe2 epoll AF_NETLINK AF_PACKET SO_PEERCRED".split():
     for module in os, select, socket:
         vars(module).pop(name, None)
-import wesher.owner.main
+import importlib, pkgutil, wesher.owner.commands, wesher.owner.main
+for module in pkgutil.walk_packages(wesher.owner.commands.__path__, "wesher.owner.commands."):
+    importlib.import_module(module.name)
 print(*(module.__file__ for name, module in sys.modules.items() if name.split(".")[0] in ("wesher", "privhelper")))
 """
 
@@ -104,4 +106,14 @@ def test_the_shell_completes_the_names_in_the_file(desk: Desk, monkeypatch: pyte
     for name, value in {"_WESHER_OWNER_COMPLETE": "bash_complete", "COMP_CWORD": "4"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("COMP_WORDS", f"wesher-owner --file {desk.file} remove w")
+    desk.append('["web*"]\nmtu = "mistake"\n["w$(reboot)"]')
     assert desk.run("").out == "plain,web1\n"
+
+
+def test_a_tab_loads_no_command(desk: Desk) -> None:
+    desk.file.write_text("[web1]")
+    program = "import sys, wesher.owner.main as main; main.run_command([]); print(*sys.modules)"
+    tab = {"_WESHER_OWNER_COMPLETE": "bash_complete", "COMP_WORDS": f"_ -f {desk.file} plan w", "COMP_CWORD": "4"}
+    printed = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, env=tab).split()
+    assert printed[0] == "plain,web1"
+    assert not {"nacl", "rich", "tomlkit", "wesher.common.rpc", "wesher.common.policy"} & set(printed)

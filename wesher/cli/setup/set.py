@@ -32,7 +32,8 @@ from wesher.common.config.changes import (
 )
 from wesher.common.findings import Severity
 from wesher.common.host.release import is_in_container
-from wesher.common.mesh_file.parser import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
+from wesher.common.mesh_file.parser import ALLOW, MeshFile, parse_mesh_file
+from wesher.common.mesh_file.syntax import MAX_FILE_BYTES
 from wesher.common.output.messages import CommandError, warn
 from wesher.common.output.screen import progress
 

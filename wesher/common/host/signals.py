@@ -7,7 +7,10 @@ import os
 import signal
 from typing import Final
 
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
+INTERRUPTING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+"""Ctrl-C, `kill` and a lost terminal."""
+
+_SIGNALS: Final = (*INTERRUPTING_SIGNALS, signal.SIGQUIT, signal.SIGTSTP)
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR2)
 """What an engine sends to stop one of the images in dist/container. Their entry points block both."""

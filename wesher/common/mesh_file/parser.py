@@ -49,14 +49,12 @@ from wesher.common.mesh_file.inventory import (
     take_inventory,
 )
 from wesher.common.mesh_file.rules import RuleReader, fit_rules
-from wesher.common.mesh_file.syntax import NEWER_WESHER, locating, parse_toml
+from wesher.common.mesh_file.syntax import NEWER_WESHER, decode_mesh_file, locating, parse_toml
 from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
 from wesher.common.policy.grants import Grant, contains
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import Ranges, merge_ranges
 from wesher.common.wire.endpoint import is_private
-
-MAX_FILE_BYTES: Final = 1 << 20
 
 ALLOW: Final = SETTABLE["allow"].env_var
 GUESTS: Final = SETTABLE["guests"].env_var
@@ -329,17 +327,6 @@ def _explain_foreign_source(name: str) -> str:
     if re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9.]*\*?", name):
         return "; name the device, because rules don't go by address"
     return ""
-
-
-def decode_mesh_file(content: bytes) -> str:
-    """Return the file's text, without a byte order mark. Raises ValueError if it is too large, or isn't UTF-8."""
-    if len(content) > MAX_FILE_BYTES:
-        raise ValueError(f"the file is larger than {MAX_FILE_BYTES >> 10} KiB; is it the right one?")
-    try:
-        return content.decode().lstrip("\ufeff")
-    except UnicodeDecodeError as error:
-        number = len(content[: error.start + 1].splitlines())
-        raise ValueError(f"line {number}: this is not UTF-8 text; save the file as UTF-8") from None
 
 
 def allows_relaying(settings: Mapping[str, str]) -> bool:

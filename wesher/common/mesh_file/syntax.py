@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from wesher.common.wording.text import replace_unprintable
 
+MAX_FILE_BYTES: Final = 1 << 20
+
 NEWER_WESHER: Final = " (if it is spelled correctly, a newer wesher may be needed)"
 """Ends the message for an unknown key. An instance from an older image reads the same file as the owner's computer."""
 
@@ -65,6 +67,17 @@ def outline(text: str) -> str:
 def list_string_spans(text: str) -> list[tuple[int, int]]:
     """Return where each string in `text` begins and ends, including its quotes."""
     return [match.span() for match in _STRING_OR_COMMENT.finditer(text) if not match[0].startswith("#")]
+
+
+def decode_mesh_file(content: bytes) -> str:
+    """Return the file's text, without a byte order mark. Raises ValueError if it is too large, or isn't UTF-8."""
+    if len(content) > MAX_FILE_BYTES:
+        raise ValueError(f"the file is larger than {MAX_FILE_BYTES >> 10} KiB; is it the right one?")
+    try:
+        return content.decode().lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        number = len(content[: error.start + 1].splitlines())
+        raise ValueError(f"line {number}: this is not UTF-8 text; save the file as UTF-8") from None
 
 
 def parse_toml(text: str) -> dict[str, Any]:

@@ -24,7 +24,8 @@ from wesher.common.mesh_file.inventory import (
     matches,
     suggest,
 )
-from wesher.common.mesh_file.parser import MAX_FILE_BYTES, MeshFile, decode_mesh_file, parse_mesh_file
+from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
+from wesher.common.mesh_file.syntax import MAX_FILE_BYTES, decode_mesh_file
 from wesher.common.output.messages import CommandError
 from wesher.common.wording.text import Name
 from wesher.owner import terminal

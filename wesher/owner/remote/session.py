@@ -25,6 +25,7 @@ from typing import Final, TypeVar
 
 from wesher.common import waiting
 from wesher.common.host import clock
+from wesher.common.host.signals import INTERRUPTING_SIGNALS
 from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
@@ -51,8 +52,6 @@ from wesher.owner.remote.login_errors import (
 from wesher.owner.remote.passwords import Passwords, WrongPassword
 from wesher.owner.remote.ssh import Host, HostError, LeftOut, Root, Unreachable
 from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
-
-STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 MAX_LOGINS: Final = 32
 """Logins at a time. However many hosts are behind a jump host, it gets only one (connection.py)."""
@@ -535,7 +534,7 @@ def retry(timeout_s: float, attempt: Callable[[], _T], is_good: Callable[[_T], o
 @contextmanager
 def uninterrupted() -> Iterator[None]:
     """Hold back Ctrl-C, SIGTERM and SIGHUP until the block has ended, so that it can't be left half done."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTING_SIGNALS)
     try:
         yield
     finally:
