@@ -212,7 +212,7 @@ def test_a_host_joins_only_with_rules_or_open_on_purpose(make_site: MakeSite) ->
 
 
 def test_a_colleagues_laptop_gets_the_name_and_the_rules_that_the_owner_has_chosen(make_site: MakeSite) -> None:  # noqa: F811
-    """Its host name would give it a web server's rules. Its user reads the file first, and follows the printed fix."""
+    """Its host name would give it a web server's rules, and its user only pastes the token."""
     site = make_site(("db1", "weber"), [])
     db1, laptop = site.servers.values()
     append(site, '["*"]\nallow = ["carol-*:5432"]\n["web*"]\nallow = ["db1:6000"]')
@@ -221,14 +221,6 @@ def test_a_colleagues_laptop_gets_the_name_and_the_rules_that_the_owner_has_chos
     site.follow("wesher-owner init db1")
     invited = site.follow(pages.OWNER.find("wesher-owner invite").replace("laptop1", "carol-laptop")).screen
     (token,) = re.findall(r"wesher1_\S+", invited)
-
-    laptop.write("/root/mesh.toml", site.laptop.run_ok("cat", "/root/mesh.toml"))
-    laptop.run_ok("wesher", "set", "--file", "/root/mesh.toml")
-    refused = join(laptop, token)
-    assert refused.status == 1
-    fixes = re.findall("`sudo (.*?)`", refused.err)
-    assert fixes == re.findall(r"sudo (wesher set .*)", invited)
-    laptop.run_ok("sh", "-ec", "\n".join(["cd", *fixes]))
 
     (approval,) = re.findall(r"wesher-owner approve carol-laptop .*", join(laptop, token).out)
     assert not connects(laptop, status(db1)["node"]["overlay_addr"], 5432)
@@ -241,3 +233,13 @@ def test_a_colleagues_laptop_gets_the_name_and_the_rules_that_the_owner_has_chos
     (other_token,) = re.findall(r"wesher1_\S+", site.follow("wesher-owner invite --name anna").screen)
     assert join(laptop, other_token).status == 1, "no later token renames it"
     assert laptop.run_ok("cat", "/etc/default/wesher") == settings
+
+    laptop = site.reboot("weber")
+    laptop.run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
+    until(lambda: connects(laptop, "db1", 5432), 60, "the laptop is back")
+    assert not connects(db1, "carol-laptop", 6000)
+
+    address = status(db1)["node"]["overlay_addr"]
+    site.follow("wesher-owner revoke carol-laptop")
+    assert join(laptop, token).status != 0
+    assert not connects(laptop, address, 5432)

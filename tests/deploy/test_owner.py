@@ -68,6 +68,7 @@ class Site:
     lan: Lab
     laptop: Machine
     servers: dict[str, Machine] = field(default_factory=dict)
+    boot: Callable[[str, int, Layers], Machine] | None = None  # takes a name, the end of its address, and its files
 
     def type(self, commands: str, answers: dict[str, str] = ANSWERS) -> Session:
         return run_on_terminal(
@@ -87,6 +88,15 @@ class Site:
         server.write("/root/.ssh/authorized_keys", self.laptop.run_ok("cat", "/root/.ssh/id_ed25519.pub"))
         server.run_ok("sh", "-ec", f"{setup}\nsystemctl start ssh", "sh", PASSWORD)
         self.laptop.run_ok("tee", "-a", "/root/.ssh/config", stdin=f"Host {name}\n{route}\nUser {user}\n")
+
+    def reboot(self, name: str) -> Machine:
+        """Cut a server's power, and return it after the next boot."""
+        assert self.boot is not None
+        self.lan.lan.ip(f"link del {name}")
+        server = self.boot(name, 11 + list(self.servers).index(name), self.servers[name].layer())
+        server.run_ok("systemctl", "start", "ssh")
+        self.servers[name] = server
+        return server
 
     def follow(self, commands: str) -> Session:
         """Type commands that must succeed."""
@@ -148,7 +158,7 @@ def open_sites(factory: MachineFactory, releases: Path, layers: Callable[[Way], 
             return machine
 
         def make(installed: Sequence[str], bare: Sequence[str]) -> Site:
-            site = Site(lan, start("laptop", 10, layers(RUN)))
+            site = Site(lan, start("laptop", 10, layers(RUN)), boot=start)
             site.open_laptop()
             for number, name in enumerate((*installed, *bare), start=11):
                 server = start(name, number, layers(RUN) if name in installed else ())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import signal
 from collections.abc import Callable
@@ -16,7 +17,8 @@ from tests.lab.faults import expect
 from tests.lab.firewall_rules import dropping, rules
 from tests.lab.mesh import USERS, await_mesh, start, status
 from tests.lab.owned_daemons import approve, start_approved
-from wesher.common.admission.token import decode_token, encode_token
+from wesher.common.admission.token import Invitation, decode_token, encode_token
+from wesher.common.config.options import describe_value
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
@@ -157,3 +159,60 @@ def test_a_running_daemon_keeps_its_files(make_lab: Callable[[int], Lab]) -> Non
     refused = join(second, first.wesher("invite").stdout.splitlines()[-1])
     assert (refused.returncode, "stop it and try again" in refused.stderr) == (1, True), refused
     assert second.read(SETTINGS) == own
+
+
+@pytest.fixture
+def invited(make_lab: Callable[[int], Lab]) -> tuple[Node, Invitation]:
+    """Return a new host, and a token with its name for a mesh that has an owner and access rules."""
+    first, second = make_lab(2).nodes
+    start_approved(first)
+    second.write(SETTINGS, f"WESHER_USER={USERS}\n".encode())
+    return second, replace(decode_token(make_token(first)), node_name=second.name, needs_rules=True)
+
+
+def test_a_token_sets_what_root_has_not_and_only_once(invited: tuple[Node, Invitation]) -> None:
+    host, invitation = invited
+    host.write("/tmp/mesh.toml", b'["*"]\nkeepalive = 9\n')
+    host.wesher("set", "--file", "/tmp/mesh.toml")
+    host.wesher("set", "mtu=1300")
+    settings = (("allow", "db1:22"), ("accept-routes", "192.168.77.0/24=gw1"), ("no-relay", "1"), ("mtu", "1380"))
+    token = encode_token(replace(invitation, settings=settings))
+    assert "paste it at the prompt" in host.wesher("join", token, check=False).stderr
+
+    done = join(host, token)
+    assert done.returncode == 0, done
+    assert "the token sets allow: db1:22" in done.stderr
+    assert "keeps its own mtu=1300" in done.stderr
+    in_force = host.wesher("set").stdout
+    assert {word for word in in_force.split() if not word.startswith("owner=")} == {
+        *("allow=db1:22", "accept-routes=192.168.77.0/24=gw1", "no-relay=1", "mtu=1300", f"node-name={host.name}")
+    }
+
+    replayed = join(host, encode_token(replace(invitation, settings=(("allow", "*"),))))
+    assert (replayed.returncode, "keeps its own allow" in replayed.stderr) == (0, True), replayed
+    assert host.wesher("set").stdout == in_force
+
+    host.write("/tmp/mesh.toml", b'["*"]\nallow = []\n')
+    host.wesher("set", "--file", "/tmp/mesh.toml")
+    assert "no-relay" not in host.wesher("set").stdout, "it came from the mesh file, which no longer has it"
+
+
+def test_a_token_opens_nothing_of_the_host_unasked(invited: tuple[Node, Invitation]) -> None:
+    host, invitation = invited
+    host.wesher("set", f"owner={describe_value(invitation.owners)}")
+    host.write("/tmp/mesh.toml", b'["*"]\nallow = []\n')
+    host.wesher("set", "--file", "/tmp/mesh.toml")
+    before = host.read(SETTINGS)
+
+    refused = join(host, encode_token(replace(invitation, settings=(("mtu", "1380"),))))
+    assert (refused.returncode, "turn off this host's access rules" in refused.stderr) == (1, True), refused
+    unknown_key = replace(invitation, cluster_key=bytes(32), settings=(("allow", "*"),))
+    assert join(host, encode_token(unknown_key)).returncode == 1
+    assert host.read(SETTINGS) == before
+
+    risky = {"accept-routes": "203.0.113.0/24=gw1", "routes": "192.168.77.0/24", "hosts-suffix": "example.com"}
+    token = encode_token(replace(invitation, settings=(("allow", "none"), *risky.items())))
+    for _ in risky:
+        (fix,) = re.findall("`sudo wesher (.*?)`", join(host, token).stderr)
+        host.wesher(*shlex.split(fix))
+    assert join(host, token).returncode == 0

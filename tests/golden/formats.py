@@ -90,6 +90,7 @@ _TOKENS: Final = {
     "owned": _OWNED,
     "needs rules": replace(_OWNED, needs_rules=True),
     "named": replace(_OWNED, needs_rules=True, node_name="carol-laptop"),
+    "with settings": replace(_OWNED, needs_rules=True, node_name="carol-laptop", settings=(("allow", "db1:22"),)),
     "autoscaling": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, GRANT.signature)),
     "expiring": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, EXPIRING_GRANT.signature, EXPIRES_AT)),
 }

@@ -560,8 +560,8 @@ def invite(
 ) -> None:
     """Print a token for `wesher join`.
 
-    A node that joins with a plain token waits for `approve`, even if you have chosen its --name. With --for 'web-*',
-    any number of machines with such names admit themselves, until the token expires or you revoke 'web-*'.
+    A node that joins with it waits for `approve`. With --name, the token also carries that node's settings. With --for
+    'web-*', any number of machines with such names admit themselves, until the token expires or you revoke 'web-*'.
     """
     from wesher.owner.commands import invitations
     from wesher.owner.survey.tokens import Inviter

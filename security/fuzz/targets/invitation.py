@@ -31,4 +31,5 @@ def check(data: bytes) -> None:
     assert decode_token(encode_token(invitation)) == invitation
     words = [invitation.node_name, invitation.hosts_suffix, invitation.overlay_net]
     words += [contact.name + contact.address for contact in invitation.contacts]
+    words += [name + text for name, text in invitation.settings]
     assert all(word.isprintable() and " " not in word for word in words)

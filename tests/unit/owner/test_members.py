@@ -119,6 +119,19 @@ def test_a_token_says_whether_the_file_has_rules(desk: Desk, options: str) -> No
     assert not decode_token(desk.succeed(f"invite {options}").out).needs_rules
 
 
+def test_a_token_with_a_name_carries_that_nodes_settings_and_no_others(desk: Desk) -> None:
+    head = desk.file.read_text().partition('\n["*"]')[0]
+    sections = '["db*"]\nallow = ["anna:5432"]\nmtu = 1300\n[anna]\nssh = false\nallow = ["db1:22"]\nno-relay = true'
+    desk.file.write_text(f"{head}\n{sections}\n")
+    desk.succeed("trust --yes")
+    token = decode_token(desk.succeed("invite --name Anna").out)
+    assert (token.node_name, dict(token.settings)) == ("anna", {"allow": "db1:22", "no-relay": "1"})
+
+    overlooked = desk.succeed("invite --name ana")
+    assert "no access rules for ana" in overlooked.out
+    assert (decode_token(overlooked.out).needs_rules, decode_token(overlooked.out).settings) == (True, ())
+
+
 def test_a_member_that_ignores_a_new_owners_revocations_is_reported(desk: Desk) -> None:
     instance = desk.add_member("web-1", "db1:22+80", "web-*")
     desk.add_member("stolen")

@@ -52,12 +52,14 @@ def list_faults(status: NodeStatus | None) -> set[Fault]:
     return set() if status is None else {problem.fault for problem in status.problems}
 
 
-def check_invited_name(service: InstalledService, invited: str) -> None:
-    """Check that this host has the name `invited` from a token, or can simply take it.
+def check_invited_name(service: InstalledService, invitation: Invitation) -> None:
+    """Check that this host has the name in a token, or can simply take it.
 
     Raises CommandError if the host has another name and is tied to it: it has no systemd, the name is configured, it is
-    a member already, or it has settings from a mesh file, whose access rules were meant for that name.
+    a member already, or it has settings from a mesh file, whose access rules were meant for that name, and the token
+    brings none to replace them.
     """
+    invited = invitation.node_name
     text = read_text(service.settings_file)
     is_manual = isinstance(service, ManualService)  # this host has no systemd
 
@@ -75,7 +77,7 @@ def check_invited_name(service: InstalledService, invited: str) -> None:
             "so nothing was changed; change the host name, or ask for a token without a name"
         )
 
-    has_mesh_file_settings = bool(list_marked(text))
+    has_mesh_file_settings = bool(list_marked(text)) and not invitation.settings
     is_tied_to_name = bool(configured_name) or has_mesh_file_settings or is_member(settings)
     if not is_tied_to_name:
         return

@@ -33,6 +33,7 @@ from wesher.admin.joining.identity import (
     make_set_command,
     read_settled_status,
 )
+from wesher.admin.joining.invited_settings import select_invited_settings
 from wesher.admin.joining.preflight import (
     MeshContacts,
     check_configured_key,
@@ -121,9 +122,11 @@ def join_with_token(
     if invitation.grant is not None and set(invitation.owners).issubset(configured_owners):
         invitation = replace(invitation, owners=configured_owners)
 
-    _require_access_rules(service, invitation)
     if invitation.node_name:
-        check_invited_name(service, invitation.node_name)
+        check_invited_name(service, invitation)
+    if invitation.settings:
+        service = service.with_pending(select_invited_settings(service, invitation, note))
+    _require_access_rules(service, invitation)
     if not set(invitation.owners).issubset(token.owners):
         warn("this host has an owner that the token lacks; if they have left the mesh, its mesh file is too old")
 
@@ -166,7 +169,7 @@ def _examine_host(service: InstalledService, mesh: _Mesh) -> _Candidate:
     Raises CommandError if the host obeys other owners than the token's, or can't join under its name.
     """
     saved_state = service.load_state()
-    former_settings = read_env_file(service.settings_file)
+    former_settings = service.read_settings()
     own_settings = strip_join_settings(former_settings)  # without what an earlier join has written
 
     own_contacts = parse_join(service.find_setting("WESHER_JOIN", own_settings))

@@ -9,7 +9,7 @@ import signal
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from wesher.admin.control.answers import NodeStatus
@@ -17,13 +17,14 @@ from wesher.admin.control.client import ControlSocketError, DaemonNotRunning, ge
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.joining.settings import strip_join_settings
 from wesher.admin.settings.service import START_TIMEOUT_S
+from wesher.common.config.changes import BY_VARIABLE, apply_changes, mark, parse_setting
 from wesher.common.config.options import DEFAULT_USERS
 from wesher.common.findings import CHECK_LEVELS, Finding, Severity
 from wesher.common.host.files import prepare_file, read_text
 from wesher.common.host.programs import run_program
 from wesher.common.host.users import BadUsers, Credentials, act_as, resolve_agent_user
 from wesher.common.output.messages import CommandError, UserError
-from wesher.common.service.instance import SETTINGS_FILE, read_variables
+from wesher.common.service.instance import SETTINGS_FILE, read_env_file, read_variables
 from wesher.common.service.systemd import (
     NoUnit,
     Service,
@@ -46,12 +47,15 @@ class InstalledService:
     """A systemd service of wesher's, with its settings file and its agent's user.
 
     `unit` holds only the administrator's settings, not those that an earlier `wesher join` wrote to `settings_file`.
+    The `pending` ones come from a mesh file through a token. They already count as the administrator's, but are only
+    written when the service starts.
     """
 
     name: str
     unit: Service
     settings_file: str
     user: Credentials
+    pending: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def read(cls, name: str) -> InstalledService:
@@ -65,6 +69,19 @@ class InstalledService:
             raise CommandError(str(error)) from None
         last_file = list_environment_files(unit.settings)[-1]
         return cls(name, unit, os.path.realpath(last_file), user)
+
+    def with_pending(self, variables: Mapping[str, str]) -> InstalledService:
+        unit = replace(self.unit, variables={**self.unit.variables, **variables})
+        return replace(self, unit=unit, pending=variables)
+
+    def read_settings(self) -> str:
+        """Return the text of the settings file with the pending settings. Raises UserError if it has a mistake."""
+        text = read_env_file(self.settings_file)
+        if not self.pending:
+            return text
+        # A node's address isn't marked, because it would then go back to its default with the next mesh file.
+        from_mesh_file = [name for name, value in self.pending.items() if value and name != "WESHER_ADDRESS"]
+        return mark(apply_changes(text, self.pending), from_mesh_file)
 
     def get_option(self, variable: str) -> str:
         """Return what the administrator has set an option to, on the command line or as `variable`, or else ""."""
@@ -105,10 +122,12 @@ class InstalledService:
         """Run `wesher check` with these settings and this cluster key, and return its errors and warnings. Raises
         CommandError if the check itself fails."""
         command = [sys.executable, "-I", "-m", "wesher", "check", "--json", *self._list_check_options()]
-        for variable, value in variables.items():
-            if value:
-                option = variable.removeprefix("WESHER_").lower().replace("_", "-")
-                command.append(f"--{option}={value}")
+        for variable, value in {**self.pending, **variables}.items():
+            option = BY_VARIABLE[variable]
+            if value and option.metavar:
+                command.append(f"--{option.name}={value}")
+            elif parse_setting(option, value):
+                command.append(f"--{option.name}")
         if not self.get_option("WESHER_CLUSTER_KEY"):
             command.append("--cluster-key-file=/dev/stdin")
         done = run_program(*command, given=base64.b64encode(key).decode("ascii"), variables=self.unit.variables)

@@ -13,9 +13,11 @@ from collections.abc import Collection, Mapping
 from ipaddress import ip_network
 from typing import Final
 
+from privhelper.addressing import Network
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import ANY_MARK, JOIN_MARK
 from wesher.common.config.options import DAEMON_OPTIONS, NODE_NAME_OPTION, OPTIONS_BY_NAME, describe_value
+from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import SETTINGS_FILE, read_variables
 
@@ -34,6 +36,8 @@ _PRIVATE_NETS: Final = tuple(
 
 _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
 """Top-level domains without real servers. Others, such as `internal` and `lan`, are used in clouds and offices."""
+
+_DIVERTS: Final = "would divert traffic for servers in that range to the mesh"
 
 
 def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
@@ -80,7 +84,7 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
         is_set_by_administrator = administrator_settings.get(name) or others.get(name)
         if value and not is_set_by_administrator:
             new_values[name] = value
-    _refuse_risky_values(path, new_values)
+    refuse_risky_values(path, new_values)
 
     text_without_old_values = _remove_pairs(text, values.keys())
     return _insert_pairs(text_without_old_values, new_values)
@@ -96,21 +100,30 @@ def _refuse_conflicts(source: str, settings: Mapping[str, str], values: Mapping[
             )
 
 
-def _refuse_risky_values(path: str, values: Mapping[str, str]) -> None:
-    """Raise CommandError for an overlay net or a hosts suffix with which the mesh could stand in for real servers."""
-    net = values.get("WESHER_OVERLAY_NET")
-    if net and not _is_private_net(net):
-        raise CommandError(
-            f"the token has the public overlay net {net}, which would divert traffic for servers in that range to the "
-            f"mesh; nothing was changed. To accept it, {_suggest_setting(path, 'overlay-net', net)} and try again"
-        )
+def refuse_risky_values(path: str, values: Mapping[str, str]) -> None:
+    """Raise CommandError for a token's setting with which the mesh could stand in for real servers, or get into this
+    host's own networks."""
+    settings = Settings(values)
+    risks = {}
 
-    suffix = values.get("WESHER_HOSTS_SUFFIX")
+    net = settings.get_explicit("overlay-net")
+    if net and not _is_private_net(ip_network(net)):
+        risks["overlay-net"] = f"the public overlay net {net}, which {_DIVERTS}"
+    for subnet in settings.list_subnets("accept-routes"):
+        if not _is_private_net(subnet):
+            risks["accept-routes"] = f"a route to the public subnet {subnet}, which {_DIVERTS}"
+
+    suffix = settings.get_explicit("hosts-suffix")
     if suffix and suffix.lower().rpartition(".")[2] not in _UNUSED_DOMAINS:
-        raise CommandError(
-            f"the token has the hosts suffix {suffix}, which would let nodes impersonate servers in that domain; "
-            f"nothing was changed. To accept it, {_suggest_setting(path, 'hosts-suffix', suffix)} and try again"
-        )
+        risks["hosts-suffix"] = f"the hosts suffix {suffix}, which would let nodes impersonate servers in that domain"
+
+    for name in ("routes", "forward-from"):
+        if subnets := settings.get_explicit(name):
+            risks[name] = f"{name}={subnets}, which would connect this host's own networks to the mesh"
+
+    for name, risk in risks.items():
+        fix = _suggest_setting(path, name, settings.get_explicit(name))
+        raise CommandError(f"the token has {risk}; nothing was changed. To accept it, {fix} and try again")
 
 
 def _remove_pairs(text: str, variables: Collection[str]) -> str:
@@ -180,6 +193,5 @@ def _parse_to_same_value(name: str, text: str, value: str) -> bool:
         return False
 
 
-def _is_private_net(text: str) -> bool:
-    net = ip_network(text)
+def _is_private_net(net: Network) -> bool:
     return any(net[0] in private and net[-1] in private for private in _PRIVATE_NETS)

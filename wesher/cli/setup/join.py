@@ -33,8 +33,8 @@ from wesher.common.output.messages import CommandError, warn
 @click.option("--owner", metavar="KEY,...", default="", help="Refuse a token unless it comes from these owners.")
 def join(*, target: str | None, unit: str, files: str | None, pod: bool, owner: str) -> None:
     """Prompts for the token that `wesher invite` prints on an existing node. If you pass HOST, the name or address of
-    such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
-    the argument too, but then other users and your shell's history can see it.
+    such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token without
+    settings works as the argument too, but then other users and your shell's history can see it.
 
     The command checks the mesh and this host first, and changes nothing if it finds an error or there is nothing to
     update. It succeeds only once another node answers through its tunnel. Needs root.
@@ -44,19 +44,18 @@ def join(*, target: str | None, unit: str, files: str | None, pod: bool, owner: 
     it, and stores nothing that could sign another. The node then obeys only the owner who signed the token, or those in
     --owner or its settings, one of whom must have signed it.
 
-    If the token is for a mesh with access rules, first give the host its own with `sudo wesher set`, or leave it open
-    on purpose with `sudo wesher set allow=`.
-
-    If the token has a name for the node, that replaces the host name. A mesh file's settings go by the name, so run
-    `sudo wesher set node-name=NAME` before you take them from the file.
+    A token from `wesher-owner invite --name` has the node's name, which replaces the host name, and its settings from
+    the mesh file. The command prints those, and takes them unless the node has joined already or you have set them by
+    hand. With any other token for a mesh that has access rules, first give the host its own with `sudo wesher set`, or
+    leave it open on purpose with `sudo wesher set allow=`.
 
     An approved node keeps its name and key, even if its host has been renamed. But if `wesher status` reports that this
     host is a copy of another node, it gets a new key and joins under its own name.
 
     On a host that can't run the systemd units, it writes the settings and the key, and prints the command to run.
 
-    With --files, nothing is contacted or started. The token's contents are written to helper.env, agent.env and
-    cluster-key, the last of which is only for the agent's container.
+    With --files, nothing is contacted or started. The token's contents, apart from a node's own settings, are written
+    to helper.env, agent.env and cluster-key, the last of which is only for the agent's container.
 
     A pod runs the command twice with --pod: with --files to write `settings` and `cluster-key` before wesher starts,
     and then without, to sign the node and wait for its tunnels.
@@ -109,5 +108,9 @@ def _read_invitation(token: str | None) -> Invitation:
     is invalid."""
     if token is None:
         return read_secret("Token: ", decode_token)
-    warn("other users and your shell's history can see a token on the command line; next time, paste it at the prompt")
-    return decode_token(token)
+    invitation = decode_token(token)
+    exposure = "other users and your shell's history can see a token on the command line"
+    if invitation.settings:
+        raise ValueError(f"{exposure}; run `sudo wesher join` without it, and paste it at the prompt")
+    warn(f"{exposure}; next time, paste it at the prompt")
+    return invitation

@@ -7,7 +7,8 @@ overlay net, cluster port, WireGuard port and hosts suffix.
 Prefix, seed and signature are empty, except in a token with which machines admit themselves (grants.py). Such a
 token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does.
 Any other token may have the new node's name there. A contact is an array of a name, an address and, unless it is the
-cluster port, a port. If the mesh file has access rules, the last item of all is `true`.
+cluster port, a port. If the mesh file has access rules, `true` follows. A token with a name may end with a map of
+that node's settings, from each one's name to its text.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped, unused-ignore]  # no type information published
 
 from wesher.common.admission.grants import MAX_EXPIRY, SEED_SIZE, Grant, parse_pattern
+from wesher.common.config.changes import SETTABLE, check_value
 from wesher.common.config.options import (
     Contact,
     describe_value,
@@ -42,11 +44,14 @@ VERSION: Final = 1
 
 _PREFIX: Final = f"wesher{VERSION}_"
 _CHECKSUM_BYTES: Final = 4
-_MAX_CHARS: Final = 4096  # a token with five contacts and the longest names needs 2100
+_MAX_CHARS: Final = 1 << 19  # a token with the most rules and guests that a node can have needs 300,000
 _NOISE: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
 """Terminal escape sequences, and every character that can't be part of a token."""
 
 _MAX_TRIES: Final = 100  # places in one text at which a token may begin
+
+_IDENTITY: Final = ("owner", "unsigned", "overlay-net", "node-name", "address-range")
+"""What a token's map of settings can't have, because it would get around the checks on the token's other items."""
 
 _HYPHENS: Final = dict.fromkeys("\N{HYPHEN}\N{NON-BREAKING HYPHEN}\N{MINUS SIGN}", "-")
 _DASHES: Final = [
@@ -79,6 +84,7 @@ class Invitation:
     grant: Grant | None = None
     needs_rules: bool = False
     node_name: str = ""  # what the new node is to call itself, which still needs an approval; never with a `grant`
+    settings: tuple[tuple[str, str], ...] = ()  # what the mesh file gives `node_name`: each setting's name and text
 
     @property
     def lasting_contacts(self) -> list[Contact]:
@@ -126,6 +132,8 @@ def _list_fields(invitation: Invitation) -> list[object]:
         fields.append(invitation.node_name)
     if invitation.needs_rules:
         fields.append(True)
+    if invitation.settings:
+        fields.append(dict(invitation.settings))
     return fields
 
 
@@ -163,8 +171,9 @@ def decode_token(text: str) -> Invitation:
 
 def _unpack(characters: str) -> Any:
     """Return the fields of the token at the start of `characters`. Raises ValueError if its checksum is wrong."""
-    # Only msgpack can tell where the token ends, so the text is cut or filled to a length that needs no padding.
-    data = base64.urlsafe_b64decode(characters[:_MAX_CHARS].ljust(_MAX_CHARS, "A"))
+    # Only msgpack can tell where the token ends, so the text is filled to a length that needs no padding.
+    characters = characters[:_MAX_CHARS]
+    data = base64.urlsafe_b64decode(characters + "A" * (-len(characters) % 4))
     unpacker = msgpack.Unpacker(strict_map_key=True, max_buffer_size=len(data))
     unpacker.feed(data)
     fields = unpacker.unpack()
@@ -188,9 +197,10 @@ def _parse_invitation(fields: Any) -> Invitation:
     if not contacts:
         raise ValueError
 
-    needs_rules = fields[-1] is True  # a mesh with access rules appends this flag after the other optional items
+    settings = optional.pop() if optional and isinstance(optional[-1], dict) else {}
+    needs_rules = bool(optional) and optional[-1] is True
     if needs_rules:
-        optional = optional[:-1]
+        optional.pop()
 
     # The optional items that remain are a grant's range and expiry, or else the new node's name.
     grant = None
@@ -201,6 +211,8 @@ def _parse_invitation(fields: Any) -> Invitation:
     elif optional:
         (name,) = optional
         node_name = _parse_text(name, _parse_invited_name)
+    if settings and not node_name:
+        raise ValueError
 
     return Invitation(
         cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),
@@ -213,7 +225,17 @@ def _parse_invitation(fields: Any) -> Invitation:
         grant=grant,
         needs_rules=needs_rules,
         node_name=node_name,
+        settings=tuple(_parse_setting(name, text) for name, text in settings.items()),
     )
+
+
+def _parse_setting(name: str, text: object) -> tuple[str, str]:
+    if not isinstance(text, str):
+        raise TypeError
+    if name not in SETTABLE or name in _IDENTITY:
+        raise ValueError
+    check_value(SETTABLE[name], text)
+    return name, text
 
 
 def _parse_grant(prefix: Any, seed: object, signature: object, range_and_expiry: list[object]) -> Grant:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -14,11 +12,12 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.statements import Statements
 from wesher.common.admission.token import Invitation, encode_token
+from wesher.common.config.changes import BY_VARIABLE
 from wesher.common.config.options import describe_value
 from wesher.common.host.clock import EPOCH_2020, format_date
 from wesher.common.host.deadlines import describe_deadline
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.output.secret import make_output_private
 from wesher.common.rpc.protocol import Facts
@@ -35,7 +34,8 @@ from wesher.owner.views.reach import describe_reach
 
 
 def invite(project: Project, inviter: Inviter, name: str | None) -> None:
-    """Print a token with which a machine joins, under `name` if there is one, and then waits for `approve`.
+    """Print a token with which a machine joins, and then waits for `approve`. With a `name`, the token also has that
+    node's settings from the file.
 
     Raises CommandError if a guest has that name, or if no node supplies a token.
     """
@@ -64,14 +64,19 @@ def invite(project: Project, inviter: Inviter, name: str | None) -> None:
     if any(certificate.name.lower() == name.lower() for certificate in certificates):
         terminal.warn(f"the mesh already has a node called {name}, and approving another machine would lock it out")
     terminal.say(*describe_reach([name], file, facts))
-    _show_token(replace(invitation, node_name=name), file)
+    if file.overlooks(name):
+        terminal.warn(
+            f'the file has no access rules for {name}, so it will refuse this token; add a section ["{name}"] with '
+            "allow = [], and invite it again"
+        )
 
-    file_name = shlex.quote(os.path.basename(project.path))
-    commands = [f"sudo wesher set node-name={name}", f"sudo wesher set --file {file_name}", "sudo wesher join"]
+    # An empty `allow` says that the node is open on purpose. Any other empty setting only has its default.
+    in_file = file.select(name).with_values({"address": describe_value(inventory.addresses.get(name.lower()))})
+    settings = [(BY_VARIABLE[variable].name, text) for variable, text in in_file.items() if text or variable == ALLOW]
+    _show_token(replace(invitation, node_name=name, settings=tuple(settings)), file)
     terminal.say(
-        "Send this token and the mesh file to the machine's user, who installs wesher and runs:",
-        terminal.Verbatim([f"    {command}" for command in commands]),
-        f"The last command prints the fingerprint for `wesher-owner approve {name}`. Treat the token like a password.",
+        "Send this token to the machine's user, who installs wesher, runs `sudo wesher join`, and pastes it there.",
+        f"That prints the fingerprint for `wesher-owner approve {name}`. Treat the token like a password.",
     )
 
 

@@ -65,6 +65,7 @@ class Inviter:
                     grant=None,
                     needs_rules=False,
                     node_name="",
+                    settings=(),
                 )
         raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
 

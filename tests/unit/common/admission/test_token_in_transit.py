@@ -37,7 +37,8 @@ INVITATIONS = st.builds(
     owners=st.lists(st.binary(min_size=32, max_size=32), max_size=4, unique=True).map(tuple),
     needs_rules=st.booleans(),
     node_name=st.sampled_from(["", "web-1"]),
-)
+    settings=st.sampled_from([(), (("allow", ""),), (("allow", "db*+anna:22/tcp"), ("no-relay", "1"))]),
+).filter(lambda invitation: invitation.node_name or not invitation.settings)
 
 DASHES = st.sampled_from(
     [("-", "-"), ("--", "\u2014"), ("--", "\u2013"), ("---", "\u2014"), ("-", "\u2013"), ("-", "\u2011")]
@@ -72,3 +73,13 @@ def test_a_token_that_is_cut_short_never_gives_another_invitation(invitation: In
     token = encode_token(invitation).rstrip("A")  # the decoder fills a text up with those
     with pytest.raises(ValueError, match="incomplete"):
         decode_token(token[: data.draw(st.integers(len("wesher1_"), len(token) - 1))])
+
+
+@pytest.mark.parametrize(
+    "setting", [("unsigned", "all"), ("cluster-key-file", "/etc/shadow"), ("mtu", "1380\nPATH=/tmp"), ("later", "1")]
+)
+def test_a_token_carries_no_setting_that_a_mesh_file_could_not(setting: tuple[str, str]) -> None:
+    contacts = (TokenContact("db1", "192.0.2.1"),)
+    token = encode_token(Invitation(bytes(32), contacts, "10.70.0.0/16", 1, 2, node_name="web1", settings=(setting,)))
+    with pytest.raises(ValueError, match="needs a newer wesher"):
+        decode_token(token)
