@@ -128,7 +128,7 @@ def test_a_token_with_a_name_carries_that_nodes_settings_and_no_others(desk: Des
     assert (token.node_name, dict(token.settings)) == ("anna", {"allow": "db1:22", "no-relay": "1"})
 
     overlooked = desk.succeed("invite --name ana")
-    assert "no access rules for ana" in overlooked.out
+    assert "no access rules for ana" in overlooked.screen
     assert (decode_token(overlooked.out).needs_rules, decode_token(overlooked.out).settings) == (True, ())
 
 
