@@ -30,6 +30,7 @@ looks up the route to an endpoint:
 
     __main__, configuration, sandbox     startup
     server, schedule, lifetime           the main loop, when it checks the host, and when it exits
+    reload                               new access rules from root
     repairs                              undoing other programs' changes
     host_networks, rtnetlink             the host's own networks, which peers must stay out of
     resolvers                            its DNS servers

@@ -75,6 +75,12 @@ def _build_server(config: Configuration) -> Server:
     if config.pinned.owners:
         owner.load_library()  # for checking signatures; the sandbox allows no imports later
 
+    reloader = None
+    if "rules" in fds:
+        from privhelper.reload import Reloader  # noqa: PLC0415 - other helpers don't need it
+
+        reloader = Reloader(fds["rules"], fds["receipt"], config.log)
+
     # Only a helper that listens for agents keeps the tunnels up for a while (`linger`) after one has disconnected.
     linger = config.linger if "listener" in fds else None
     return Server(
@@ -89,6 +95,7 @@ def _build_server(config: Configuration) -> Server:
         hosts_watch=fds.get("hosts watch"),
         removals=fds.get("removals"),
         resolv_conf_watch=fds.get("resolv.conf watch"),
+        reloader=reloader,
     )
 
 

@@ -2,7 +2,7 @@
 
 Each set holds the overlay addresses of the peers whose names match its pattern. The table and the rules that consult
 the sets come from the launcher (wesher/launcher/wireguard/access_table.py), along with the netlink socket that owns the
-table, so no other program can change or flush it.
+table, so no other program can change or flush it. Later rules come from root (reload.py).
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -69,6 +69,21 @@ class AccessSets:
                 changes.append(Change(DELETE_ELEMENTS, element))
         if changes:
             commit(self._netfilter, changes)
+
+    def prepare(self, sets: Mapping[str, str], transactions: Iterable[Iterable[Change]]) -> None:
+        """Add what new rules need, including their `sets`.
+
+        Those are kept up to date from now on, even if `switch` fails. Otherwise later rules could come to use a set
+        with an address that has changed hands.
+        """
+        self._sets = {**self._sets, **sets}
+        for changes in transactions:
+            commit(self._netfilter, changes)
+
+    def switch(self, sets: Mapping[str, str], changes: Iterable[Change]) -> None:
+        """Commit the `changes` that replace all rules at once, and delete the sets other than `sets`."""
+        commit(self._netfilter, changes)
+        self._sets = sets
 
     def delete_table(self) -> None:
         """Stop filtering. Only call this once there are no tunnels."""

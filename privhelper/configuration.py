@@ -41,6 +41,7 @@ class Configuration:
     resolv.conf        that file, and
     resolv.conf watch  inotify for it, if there are accepted subnets and they could be opened
     revoked            the file of revoked keys, in a mesh with an owner
+    rules, receipt     root's file of new access rules, and our answer to it, with an owner under systemd
     blocked, names     the records of the blocked addresses and of their names, if they could be opened
     """
     revoked: frozenset[bytes]  # the public keys in the file of revoked keys

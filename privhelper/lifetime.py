@@ -47,7 +47,7 @@ class Cause(Enum):
     DISCONNECT = auto()  # the agent disconnects
     STOP = auto()  # SIGTERM or SIGINT
     RESTART = auto()  # SIGUSR2, or the hosts file has been replaced
-    RELOAD = auto()  # SIGHUP, which changes nothing here
+    RELOAD = auto()  # SIGHUP, which has no bearing on the lifetime
     WIREGUARD_GONE = auto()  # wireguard-go exits
 
 

@@ -35,7 +35,7 @@ disk, `record` has `blocked` as of the last successful `save`, and `confirm_by` 
 """
 
 import errno
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -44,7 +44,7 @@ from typing import TYPE_CHECKING, Final
 from privhelper import protocol, rules
 from privhelper.addressing import Address, Network
 from privhelper.names import Names
-from privhelper.options import Pinned
+from privhelper.options import AccessRule, Pinned
 from privhelper.owner import is_signed, revocation_statement
 from privhelper.peer_table import PeerTable
 from privhelper.protocol import LEARNED, Op, Peer, Topic, Violation
@@ -53,6 +53,7 @@ from privhelper.rules import PeerVerdict, Surroundings
 if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
     from privhelper.access import AccessSets
     from privhelper.host_networks import Host
+    from privhelper.netlink import Change
     from privhelper.record import Record, RevokedKeys
     from privhelper.routes import Routes
     from privhelper.wireguard import Device
@@ -67,6 +68,17 @@ days. Approved nodes are exempt, so that invented ones can't lock them out."""
 CONFIRM_BY: Final = "confirm-by "
 """The prefix of the record's line that passes `Mesh.confirm_by` on to the next helper. Without it, an agent could keep
 an inherited peer forever by getting one helper after another killed."""
+
+
+@dataclass(frozen=True, slots=True)
+class NewRules:
+    """Access rules from root (reload.py), with the nftables transactions that put them in force."""
+
+    allow: tuple[AccessRule, ...]
+    sets: Mapping[str, str]  # the name of the set for each of their patterns
+    preparation: "Sequence[Sequence[Change]]"  # adds the sets and chains that they need, which no rule uses yet
+    switch: "Sequence[Change]"
+    greeting: bytes = field(repr=False)
 
 
 @dataclass(eq=False)
@@ -251,6 +263,28 @@ class Mesh:
                 self.access.delete_table()
 
     # --- what happens without the agent
+
+    def replace_rules(self, new: NewRules) -> None:
+        """Put root's new access rules in force. If this raises OSError, the old ones still are.
+
+        The new sets are filled before the one transaction that switches to them, so each packet is judged either by the
+        old rules or by the new ones. An unconfirmed peer has no name, and only joins them once it is set again.
+        """
+        if self.is_down:
+            raise OSError(errno.ENODEV, "the tunnels are gone")
+        if bool(new.allow) != bool(self.pinned.allow):
+            raise OSError(errno.EINVAL, "turning filtering on or off takes a restart")
+
+        pinned = replace(self.pinned, allow=new.allow)
+        if self.access is not None:
+            self.access.prepare(new.sets, new.preparation)
+            old_patterns = {rule.pattern for rule in self.pinned.allow}
+            for peer in self.peers.by_key.values():
+                self.access.grant(peer.overlay_addr, rules.list_access_patterns(pinned, peer) - old_patterns)
+            self.access.switch(new.sets, new.switch)
+
+        self.pinned = pinned
+        self.greeting = new.greeting
 
     def check(self) -> None:
         """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs regularly,

@@ -1,4 +1,5 @@
-"""The options that the administrator *pinned* before the agent started. No request can change any of them."""
+"""The options that the administrator *pinned* before the agent started. No request can change any of them, and
+only root can replace the access rules (reload.py)."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -71,7 +71,7 @@ class Event(IntEnum):
 
     TERMINATE = 129  # the helper has been told to stop
     RELOAD = 130  # it has received SIGHUP
-    CHANGED = 131  # it has dropped peers by itself, or its verdicts may have changed
+    CHANGED = 131  # it has dropped peers by itself, or its verdicts or its access rules may have changed
     REPAIRED = 132  # the same, and it has undone another program's changes
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from privhelper import protocol
 from privhelper.lifetime import NEVER, Cause, Lifetime
@@ -27,6 +27,9 @@ from privhelper.sandbox import refuse_passed_fds
 from privhelper.schedule import CHECK_INTERVAL_S, Schedule
 from privhelper.service_manager import ServiceManager
 from privhelper.wireguard import UserspaceDevice
+
+if TYPE_CHECKING:  # a helper that can't be given access rules doesn't load it
+    from privhelper.reload import Reloader
 
 SIGNALS: Final = {
     signal.SIGTERM: Cause.STOP,
@@ -67,6 +70,7 @@ class Server:
     hosts_watch: int | None = None  # readable once another program has written or replaced the hosts file
     removals: int | None = None  # gets a byte whenever that has cost a name, for `wesher status --check`
     resolv_conf_watch: int | None = None  # readable once that file has been written or replaced
+    reloader: "Reloader | None" = None
     is_hosts_file_replaced: bool = False
 
     _schedule: Schedule = field(default_factory=Schedule)
@@ -262,12 +266,16 @@ class Server:
             if number not in received_numbers:
                 continue
             if cause is Cause.RELOAD:
-                self._forward_reload()
+                self._reload()
             else:
                 self._begin_stopping(cause)
 
-    def _forward_reload(self) -> None:
-        """Pass SIGHUP on to the agent, and report the reload as complete. The helper has nothing to reload."""
+    def _reload(self) -> None:
+        """Load root's new access rules. Without any, pass SIGHUP on to the agent, and report the reload as complete."""
+        if self.reloader is not None and self.reloader.reload(self.mesh):
+            self._send_news(Event.CHANGED)  # the agent reports on the rules in our greeting
+            return
+
         if not self.lifetime.hands_over:
             self._send(protocol.encode_reply(Event.RELOAD))
         if not self.lifetime.is_stopping:

@@ -18,7 +18,7 @@ from privhelper.host_networks import OwnRoutes
 from privhelper.lifetime import TunnelsLost
 from privhelper.mesh import CONFIRM_BY, Mesh
 from privhelper.names import Names
-from privhelper.options import Pinned
+from privhelper.options import AccessRule, Pinned
 from privhelper.protocol import Peer
 from privhelper.record import Record, RevokedKeys
 from privhelper.rules import PeerVerdict, Surroundings
@@ -324,10 +324,14 @@ class FakeHosts:
 
 @dataclass
 class FakeAccess:
-    """The nftables sets by pattern. They outlive a helper, as the real ones do."""
+    """The nftables sets by pattern, and the rules that use them. They outlive a helper, as the real ones do.
+
+    A transaction of `prepare` is a list of patterns whose sets it adds, and that of `switch` is the new rules.
+    """
 
     kernel: Kernel
     sets: dict[str, set[Address]]
+    rules: Sequence[AccessRule]
     is_deleted: bool = False
 
     def grant(self, address: Address, patterns: Collection[str]) -> None:
@@ -339,6 +343,20 @@ class FakeAccess:
         self.kernel.step("withdraw", address)
         for pattern in self.sets.keys() - except_for:
             self.sets[pattern].discard(address)
+
+    def prepare(self, sets: Mapping[str, str], transactions: Iterable[Iterable[str]]) -> None:
+        for patterns in transactions:
+            self.kernel.step("add sets", patterns)
+            self.sets |= {pattern: set() for pattern in patterns}
+
+    def switch(self, sets: Mapping[str, str], changes: Sequence[AccessRule]) -> None:
+        self.kernel.step("switch", changes)
+        self.rules = changes
+        self.sets = {pattern: self.sets[pattern] for pattern in sets}
+
+    def list_open_ports(self, address: Address) -> set[int]:
+        """Return the first port of each range that the rules in force open to the address."""
+        return {first for rule in self.rules if address in self.sets[rule.pattern] for first, *_ in rule.ports}
 
     def delete_table(self) -> None:
         self.is_deleted = True
@@ -448,4 +466,4 @@ class FakeMachine:
         """Return a new helper's access sets, or None if it has no rules. Inherited peers stay in their sets."""
         old_sets = self.access.sets if self.access is not None and has_inherited_peers else {}
         sets = {rule.pattern: old_sets.get(rule.pattern, set()) for rule in pinned.allow}
-        return FakeAccess(self.kernel, sets) if sets else None
+        return FakeAccess(self.kernel, sets, pinned.allow) if sets else None

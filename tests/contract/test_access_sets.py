@@ -5,15 +5,20 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
 
 from privhelper.netlink import connect
-from tests.contract.test_access_table import RULES, Bench, bench
+from tests.contract.test_access_table import GOSSIP_PORT, RULES, Bench, bench
 from tests.lab.namespaces import inside
 from tests.lab.until import bound
+from wesher.common.config.options import parse_access_rules
+from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.launcher.wireguard.access_names import name_set, name_table
+from wesher.launcher.wireguard.access_table import list_transactions
 
 __all__ = ["bench"]
 
@@ -49,6 +54,25 @@ def test_withdrawing_an_address_that_has_no_rights_changes_no_set(bench: Bench) 
 
         sets.withdraw(ip_address(bench.locate("web1")))
         assert events.recv(1, socket.MSG_DONTWAIT)
+
+
+def test_a_set_of_rules_that_were_refused_does_not_keep_an_address_that_changes_hands(bench: Bench) -> None:
+    sets, address = bench.start_with("web*:80", "web1"), ip_address(bench.locate("other1"))
+    pinned = replace(bench.pinned, allow=parse_access_rules("admin*:22"))
+    names = {"admin*": name_set(pinned, "admin*")}
+    with inside(bench.host.inside):
+        *preparation, switch = list_transactions(pinned, GOSSIP_PORT, ())
+
+    sets.prepare(names, preparation)
+    sets.grant(address, ["admin*"])
+    with pytest.raises(FileNotFoundError):
+        sets.switch(names, [*switch, nft.delete_set(name_table(pinned.interface), "missing")])
+    assert [bench.arrives("web1", 80), bench.arrives("other1", 22)] == [True, False]
+
+    sets.withdraw(address)
+    sets.grant(ip_address(bench.locate("admin1")), ["admin*"])
+    sets.switch(names, switch)
+    assert [bench.arrives("web1", 80), bench.arrives("other1", 22), bench.arrives("admin1", 22)] == [False, False, True]
 
 
 @pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)

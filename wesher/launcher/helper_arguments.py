@@ -69,31 +69,39 @@ class HelperArguments:
         """A fingerprint of the version and all options, by which `wesher service refresh` recognises a change."""
         return hashlib.sha256(ascii((VERSION, self)).encode("ascii")).hexdigest()
 
+    @property
+    def fixed_digest(self) -> str:
+        """Like `digest`, for the options that only a restart can change: all but the access rules and the guests."""
+        return replace(self, pinned=replace(self.pinned, allow=()), guests=()).digest
+
 
 def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> HelperArguments:
     """Parse the options, warning about unknown variables. On a mistake, print one line and exit with status 2."""
+    try:
+        arguments = read_arguments(argv, environment)
+    except ValueError as error:
+        messages.error(printable(str(error)))
+        sys.exit(2)
+
+    unknown = find_unknown_variables(environment)
+    if unknown:
+        names = printable(", ".join(unknown))
+        messages.warn(f"unknown environment variables are ignored: {names}")
+    return arguments
+
+
+def read_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> HelperArguments:
+    """Like `parse_arguments`, but this warns of nothing, and raises ValueError for a mistake."""
     parser = _Parser(
         prog="wesher-privhelper",
         usage="%(prog)s [OPTIONS]",
         description="Manage tunnels, routes and host names for an unprivileged agent. Needs CAP_NET_ADMIN.",
         allow_abbrev=False,
     )
-    try:
-        environment = unquote_variables(environment)
-    except ValueError as error:
-        parser.error(str(error))
+    environment = unquote_variables(environment)
     options = _parse_options(parser, argv, environment)
-
-    try:
-        pinned = build_pinned(_choose_node_name(options), options)
-        allowed_cluster_port = _read_allowed_cluster_port(pinned, environment)
-    except ValueError as error:
-        parser.error(str(error))
-
-    unknown = find_unknown_variables(environment)
-    if unknown:
-        names = printable(", ".join(unknown))
-        messages.warn(f"unknown environment variables are ignored: {names}")
+    pinned = build_pinned(_choose_node_name(options), options)
+    allowed_cluster_port = _read_allowed_cluster_port(pinned, environment)
 
     # --join is the agent's option. The helper only publishes the contacts that name a port, for `wesher invite`.
     contacts = Settings(environment).parse_if_valid("join") or ()
@@ -138,9 +146,8 @@ def _choose_node_name(options: StartOptions) -> str:
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> Any:
-        """Print only one line, unlike argparse, and exit with status 2."""
-        messages.error(printable(message))
-        sys.exit(2)
+        """Raise ValueError, where argparse would print its usage and exit."""
+        raise ValueError(message)
 
 
 def _read_allowed_cluster_port(pinned: Pinned, environment: Mapping[str, str]) -> str:
@@ -157,7 +164,8 @@ def _read_allowed_cluster_port(pinned: Pinned, environment: Mapping[str, str]) -
 def _add_option(
     parser: argparse.ArgumentParser, add_argument: Callable[..., Any], option: Option, environment: Mapping[str, str]
 ) -> None:
-    """Add `option`, with its environment variable as the default. Exit if a switch's variable is not a boolean."""
+    """Add `option`, with its environment variable as the default. Raises ValueError if a switch's variable is not
+    a boolean."""
 
     def parse(text: str) -> Any:
         try:

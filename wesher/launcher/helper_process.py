@@ -32,8 +32,8 @@ from wesher.common.host.wireguard import Backend
 from wesher.common.output import messages
 from wesher.common.output.journal import JOURNAL
 from wesher.common.policy.policy import Policy
-from wesher.common.service.running_helper import publish_settings
-from wesher.launcher import spawn
+from wesher.common.service.running_helper import RELOAD_ID, find_own_service, publish_settings
+from wesher.launcher import reload, spawn
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import Firewall
 from wesher.launcher.keys import NodeKeys
@@ -98,6 +98,7 @@ class HelperConfig:
     guests: tuple[GuestAddress, ...] = ()
     port_contacts: Sequence[Contact] = ()
     digest: str = ""  # of a separate helper's options
+    fixed_digest: str = ""
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
@@ -145,6 +146,8 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         **_open_helper_files(config, hosts_fd, blocked_fd),
     }
     named_fds = {name: fd for name, fd in optional_fds.items() if fd is not None}
+    if config.has_successor and config.pinned.owners:  # rules and guests need an owner
+        named_fds |= reload.open_for_helper(find_own_service(), config.pinned.interface)
 
     environment = build_main_environment(config.log_fd)
     configuration = _build_configuration(
@@ -153,7 +156,10 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     _install_helper_fds(config, configuration, prepared, named_fds)
 
     hosts_file = config.pinned.hosts_file if hosts_fd is not None else None
-    publish_settings(config.pinned.interface, _collect_settings(config), hosts_file)
+    settings = _collect_settings(config)
+    if "rules" in named_fds:
+        settings |= {RELOAD_ID: os.urandom(8).hex(), "fixed-digest": config.fixed_digest}
+    publish_settings(config.pinned.interface, settings, hosts_file)
 
     spawn.block_signals()
     config.user.assume([NET_ADMIN])

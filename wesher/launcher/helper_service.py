@@ -135,6 +135,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             node_keys=node_keys,
             key_dir=arguments.key_dir,
             digest=arguments.digest,
+            fixed_digest=arguments.fixed_digest,
             hosts_fd=hosts_fd,
             log_fd=os.dup(2),
             log_level=arguments.log_level,

@@ -1,16 +1,18 @@
 """The helper keeps its promises in random histories.
 
 An agent sends single requests in any order, about peers whose keys, names, addresses, endpoints and relays collide.
-Meanwhile the kernel refuses steps, time passes, other programs change the host, and the helper is restarted or killed.
-The promises are checked before every step in the kernel, so they also hold at any moment of a request.
+Meanwhile the kernel refuses steps, time passes, other programs change the host, root replaces the access rules, and the
+helper is restarted or killed. The promises are checked before every step in the kernel, so they also hold at any moment
+of a request.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from functools import cache
 from ipaddress import ip_address, ip_network
 from typing import Any
@@ -28,6 +30,7 @@ from hypothesis.stateful import (
 )
 
 from privhelper.addressing import Address, derive
+from privhelper.options import AccessRule
 from privhelper.protocol import LEARNED, Op, Peer
 from privhelper.rules import PeerVerdict, Surroundings
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeMachine, Kernel
@@ -44,6 +47,20 @@ OWNERS = [OWNER, Owner(b"\7" * 32)]
 
 OPEN = replace(PINNED, max_peers=2, static_addresses=True)
 OWNED = replace(OPEN, max_peers=3, owners=(OWNER.public_key,), allow=parse_access_rules("web*:80,admin*:22"))
+RULES = [
+    OWNED.allow,
+    parse_access_rules("web-1+web-2:80,admin*:22+443"),
+    parse_access_rules("web-1+db:80+5432,admin+web-2:22"),
+    parse_access_rules("none"),
+]
+
+
+def matches(pattern: str, name: str) -> bool:
+    return any(fnmatchcase(name.lower(), part) for part in pattern.split("+"))
+
+
+def list_open_ports(rules: Sequence[AccessRule], name: str) -> set[int]:
+    return {first for rule in rules if matches(rule.pattern, name) for first, *_ in rule.ports}
 
 
 @dataclass(frozen=True)
@@ -151,6 +168,8 @@ class Promises(RuleBasedStateMachine):
         self.revoked_lines: set[tuple[Address, str]] = set()
         self.started_at = 0.0
         self.are_blocks_flushed = False
+        self.saved_rules = self.pinned.allow
+        self.whole_rights: dict[Address, list[set[int]]] = {}  # during a reload, what the old and the new rules open
         self.kernel.watch = self._check_step
 
     @initialize(wanted=recipes)
@@ -171,6 +190,11 @@ class Promises(RuleBasedStateMachine):
         self.a_name_never_points_to_another_node()
         self.nobody_has_rights_that_their_name_does_not_give()
         self.wireguard_has_no_peer_that_the_helper_cannot_revoke()
+        self._check_no_half_of_a_change()
+
+    def _check_no_half_of_a_change(self) -> None:
+        for address, choices in self.whole_rights.items():
+            assert self.helper.machine.access.list_open_ports(address) in choices
 
     @invariant()
     def an_address_is_blocked_while_it_is_routed_or_named(self) -> None:
@@ -190,8 +214,8 @@ class Promises(RuleBasedStateMachine):
         if access is not None:
             assert not (access.is_deleted and self.device.peers)
             for address, key in self.device.allowed.items():
-                name = self.device.last_set[key].name.lower()
-                assert all(name.startswith(pattern[:-1]) for pattern, has in access.sets.items() if address in has)
+                name = self.device.last_set[key].name
+                assert all(matches(pattern, name) for pattern, has in access.sets.items() if address in has)
 
     @invariant()
     def wireguard_has_no_peer_that_the_helper_cannot_revoke(self) -> None:
@@ -310,7 +334,8 @@ class Promises(RuleBasedStateMachine):
             self.blocked.clear()
         if len(self.helper.machine.names_record) > self.pinned.max_peers:
             self.named.clear()
-        self.helper.start(replace(self.pinned, owners=(self.owner.public_key,)) if self.pinned.owners else self.pinned)
+        owners = (self.owner.public_key,) if self.pinned.owners else ()
+        self.helper.start(replace(self.pinned, owners=owners, allow=self.saved_rules))
         self.started_at = self.helper.now
 
     def _check_written_names(self) -> None:
@@ -374,6 +399,8 @@ class Promises(RuleBasedStateMachine):
             if is_acceptable:
                 assert self.device.allowed[peer.overlay_addr] == peer.public_key
                 assert peer.overlay_addr in self.link.routes
+                if access := self.helper.machine.access:
+                    assert access.list_open_ports(peer.overlay_addr) == list_open_ports(self.saved_rules, peer.name)
 
     @rule()
     def drop_all_peers(self) -> None:
@@ -408,6 +435,32 @@ class Promises(RuleBasedStateMachine):
         with self._act():
             self.helper.send(Op.REVOKE, key, signer.revoke(key).signature)
             assert not (is_new and any(key in self.claim_of[self.device.last_set[k]].keys for k in self.device.peers))
+
+    # --- root
+
+    @precondition(lambda self: self.pinned.allow)
+    @rule(allow=st.sampled_from(RULES))
+    def reload(self, allow: tuple[AccessRule, ...]) -> None:
+        """Root saves the rules first, so a helper that is killed has them at its next start. It takes them back if the
+        helper refuses them."""
+        access = self.helper.machine.access
+        old_rules, self.saved_rules = self.saved_rules, allow
+        before = {peer: access.list_open_ports(peer.overlay_addr) for peer in self.peers}
+        # A peer whose last request has failed may lack some of its rights already.
+        peers = [peer for peer, ports in before.items() if ports == list_open_ports(old_rules, peer.name)]
+        self.whole_rights = {peer.overlay_addr: [before[peer], list_open_ports(allow, peer.name)] for peer in peers}
+
+        with self._act():
+            try:
+                self.helper.reload(allow)
+            except OSError:
+                self.saved_rules = old_rules
+            finally:
+                self._check_no_half_of_a_change()
+                self.whole_rights = {}
+            for peer in peers:
+                assert access.list_open_ports(peer.overlay_addr) == list_open_ports(self.saved_rules, peer.name)
+        assert self.helper.machine.access.rules == self.helper.mesh.pinned.allow == self.saved_rules
 
     # --- the helper's own doings
 
@@ -500,6 +553,24 @@ class PromisesWithAnOwner(Promises):
 @pytest.mark.parametrize("count", [50, pytest.param(1000, marks=pytest.mark.nightly)])
 def test_the_promises_hold_in_random_histories(machine: type[Promises], count: int) -> None:
     run_state_machine_as_test(machine, settings=settings(max_examples=count, stateful_step_count=40))
+
+
+@pytest.mark.parametrize("how", ["once", "kill"])
+@pytest.mark.parametrize("step", range(1, 8))
+def test_the_promises_hold_whichever_step_of_a_reload_goes_wrong(step: int, how: str) -> None:
+    """Afterwards, the address of `admin` changes hands, and root tries again."""
+    history = PromisesWithAnOwner()
+    history.configure(wanted=[(2, [])])
+    history.let_a_step_go_wrong(after=step, how=how)
+    history.reload(RULES[2])
+    assert bool(history.kernel.mishaps) is (step == 7), "it has two new sets, three peers and the switch"
+    history.kernel.mishaps.clear()
+
+    history.set_address(0)
+    history.set_peers([(0, []), (1, []), (3, [{"overlay_addr": ADDRESSES[2]}])], writes_hosts=True)
+    history.reload(RULES[2])
+    ports = {peer.name: history.helper.machine.access.list_open_ports(peer.overlay_addr) for peer in history.peers}
+    assert ports == {"web-1": {80, 5432}, "web-2": {22}, "db": {80, 5432}}
 
 
 @pytest.mark.parametrize(("key", "names"), [(TOKEN.public_key, {"web-1"}), (KEYS[0], {"web-2"})], ids=["token", "node"])

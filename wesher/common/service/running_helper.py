@@ -8,6 +8,9 @@ can write. The helper then holds a write lock on the file for as long as it live
 file can take such a lock, and the kernel tells a reader who has it. That exposes a file that has outlived its helper,
 and nobody has to search /proc, where every user chooses what their processes look like.
 
+That file never changes. If root gives the helper new rules, it puts them in a second file, which readers lay over the
+first. So no reader sees half of a change, and a crash can't damage what the cleanup after it depends on.
+
 Network namespaces may share /run and have interfaces of the same name, so the file's name includes the namespace.
 """
 
@@ -19,7 +22,7 @@ import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from glob import glob
 from typing import Annotated, Any, Final
 
@@ -29,9 +32,12 @@ from wesher.common.host.files import find_lock_holder, umask, write_file
 from wesher.common.host.release import is_in_container
 from wesher.common.output import messages
 from wesher.common.output.messages import CommandError
-from wesher.common.parsing.bounded_json import parse_json
+from wesher.common.parsing.bounded_json import parse_json, to_json
 
 SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
+
+RELOAD_ID: Final = "reload-id"
+"""The setting of a helper that takes new rules while it runs. It is random, and tells that helper from earlier ones."""
 
 _MAX_FILE_BYTES: Final = 1 << 20
 
@@ -66,6 +72,16 @@ class _Content:
         for name, value in self.settings:
             if name in _FORMS and value and not re.fullmatch(_FORMS[name], value, re.ASCII):
                 raise ValueError(f"invalid {name}")
+
+
+@dataclass(frozen=True, slots=True)
+class Reloaded:
+    """The settings that root has replaced in the helper with this `reload_id`."""
+
+    reload_id: _Text
+    digest: _Text
+    allow: _Text
+    guests: _Text
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +142,7 @@ def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: st
     path = _locate(interface)
     directory = os.path.dirname(path)
 
-    service = parse_service(_read_own_cgroup())
+    service = find_own_service()
     hosts_files = set(list_hosts_files(interface))  # those of earlier helpers since boot stay on record
     if hosts_file:
         hosts_files.add(hosts_file)
@@ -144,15 +160,22 @@ def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: st
         )
 
 
+def publish_reloaded(interface: str, reloaded: Reloaded) -> None:
+    """Record which rules the helper of `interface` has now. Raises OSError."""
+    content = json.dumps(to_json(reloaded)).encode("ascii")
+    write_file(_locate_reloaded(_locate(interface)), content, mode=0o644, durable=False)
+
+
 def parse_service(cgroup: str) -> str:
     """Return the wesher service that the text of /proc/self/cgroup names, or ""."""
     match = re.search(rf"/({_SERVICE})\.service$", cgroup, re.MULTILINE | re.ASCII)
     return "" if match is None else match[1]
 
 
-def _read_own_cgroup() -> str:
+def find_own_service() -> str:
+    """Return the wesher service that this process belongs to, or ""."""
     with suppress(OSError), open("/proc/self/cgroup", encoding="utf-8", errors="replace") as file:
-        return file.read()
+        return parse_service(file.read())
     return ""
 
 
@@ -165,6 +188,10 @@ def locate_directory(interface: str) -> str:
 
 def _locate(interface: str) -> str:
     return f"{locate_directory(interface)}/{_get_namespace_prefix()}{interface}.json"
+
+
+def _locate_reloaded(settings_path: str) -> str:
+    return f"{settings_path}.reloaded"
 
 
 def _get_namespace_prefix() -> str:
@@ -188,9 +215,28 @@ def _read_with_pid(path: str) -> tuple[_Content, int | None]:
     malformed, or that someone else could have written, counts as empty and stale."""
     try:
         with open(_open_trusted(path), "rb") as file:
-            return parse_json(file.read(_MAX_FILE_BYTES), _Content), find_lock_holder(file.fileno())
+            content = _add_reloaded(parse_json(file.read(_MAX_FILE_BYTES), _Content), path)
+            return content, find_lock_holder(file.fileno())
     except (OSError, ValueError):
         return _Content(), None
+
+
+def _add_reloaded(content: _Content, path: str) -> _Content:
+    """Return the `content` of a settings file with the rules that its helper has been given since, if any. Raises
+    OSError or ValueError if those can't be read."""
+    settings = dict(content.settings)
+    if RELOAD_ID not in settings:
+        return content
+    try:
+        with open(_open_trusted(_locate_reloaded(path)), "rb") as file:
+            reloaded = parse_json(file.read(_MAX_FILE_BYTES), Reloaded)
+    except FileNotFoundError:
+        return content
+    if reloaded.reload_id != settings[RELOAD_ID]:
+        return content
+
+    settings |= {"digest": reloaded.digest, "allow": reloaded.allow, "guests": reloaded.guests}
+    return replace(content, settings=tuple(settings.items()))
 
 
 def _open_trusted(path: str) -> int:

@@ -127,9 +127,7 @@ def open_access_table(
     try:
         owner = stored or connect(NETLINK_NETFILTER)
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
-        for changes in untracked_flows.list_server_batches(table, flags):
-            commit(Netlink(owner), changes)
-        for changes in _list_transactions(pinned, cluster_port, guests):
+        for changes in list_transactions(pinned, cluster_port, guests):
             commit(Netlink(owner), [nft.add_table(table, flags), *changes])
     except OSError as error:
         raise _make_nftables_error(error) from None
@@ -166,14 +164,16 @@ def _make_nftables_error(error: OSError) -> LaunchError:
     )
 
 
-def _list_transactions(pinned: Pinned, cluster_port: int, guests: Sequence[GuestAddress]) -> Iterator[list[Change]]:
-    """Yield the transactions that create the table, or replace the rules of an existing one.
+def list_transactions(pinned: Pinned, cluster_port: int, guests: Sequence[GuestAddress]) -> Iterator[list[Change]]:
+    """Yield the transactions that fill a new table, or replace the rules of an existing one. Raises OSError.
 
-    Only the last has any effect on packets, so the rules change all at once. The others each add a set or a chain that
-    it refers to, because all of those together wouldn't fit into a message. A set that is still needed keeps its
-    addresses, so that a restart loses none of their packets.
+    Only the last changes any rule that packets pass, so the rules change all at once. The others each add a set or a
+    chain that it refers to, because all of those together wouldn't fit into a message. A set that is still needed keeps
+    its addresses, so that none of their packets is lost.
     """
     table = name_table(pinned.interface)
+    yield from untracked_flows.list_server_batches(table)
+
     admissions = _compile(pinned, Policy(pinned.allow, tuple(guests), accepted=pinned.accept_routes))
     parts: list[Chain] = []
     chains = _list_chains(pinned, cluster_port, admissions, parts)

@@ -13,7 +13,7 @@ from typing import Final
 
 from privhelper.netlink import Change
 from wesher.common.host import nftables as nft
-from wesher.common.host.nftables import Comparison, State, TableFlag
+from wesher.common.host.nftables import Comparison, State
 from wesher.common.host.socket_table import FIRST_EPHEMERAL_PORT, list_sockets
 
 _TCP_SET: Final = "tcp_servers"
@@ -41,7 +41,7 @@ def list_server_conditions() -> list[bytes]:
     ]
 
 
-def list_server_batches(table: str, flags: TableFlag) -> Iterator[list[Change]]:
+def list_server_batches(table: str) -> Iterator[list[Change]]:
     """Yield the changes that add this host's servers to the table's sets, in batches that each fit into one message.
 
     UDP sockets only count if the table has no rules yet, because the flows of later ones have been tracked all along.
@@ -56,7 +56,6 @@ def list_server_batches(table: str, flags: TableFlag) -> Iterator[list[Change]]:
         }
 
     yield [
-        nft.add_table(table, flags),
         nft.add_port_set(table, _TCP_SET, set_id=0),
         nft.add_port_set(table, _UDP_SET, set_id=1, timeout_ms=_UDP_TIMEOUT_MS),
     ]
