@@ -23,6 +23,7 @@ from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.common.config.changes import BY_VARIABLE, Change, add_resets, check_changes, check_value, list_differences
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.method import Method
 from wesher.common.policy.narrowing import only_closes
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Apply, Done, Enrol, GetPlan
@@ -40,7 +41,16 @@ def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
     with _lock_settings(unit) as file:
         plan = _plan(unit, file, request)
         warnings = (*_describe_rejection(file, plan), *_review(plan, request))
-    return protocol.Plan(present=_list_present_values(plan.changes), warnings=warnings, digest=plan.digest)
+    present = _list_present_values(plan.changes)
+    return protocol.Plan(present=present, warnings=warnings, digest=plan.digest, method=_choose_method(plan))
+
+
+def _choose_method(plan: SettingsPlan) -> Method:
+    if not plan.changed or not plan.is_running:
+        return Method.SAVE
+    if plan.reload is not None:
+        return Method.IN_PLACE
+    return Method.CLOSE if is_closing(plan) else Method.TRIAL
 
 
 def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
@@ -53,6 +63,10 @@ def apply(unit: str, request: Apply) -> Done:
         plan = _plan(unit, file, request)
         if plan.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
+        if not request.may_restart and _choose_method(plan) is Method.TRIAL:
+            raise CommandError(
+                "it needs a restart for this change, unlike when you saw the plan; run the command again"
+            )
         _review(plan, request)
 
         rejection = _describe_rejection(file, plan)

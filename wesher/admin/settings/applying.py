@@ -1,4 +1,4 @@
-"""Carry out a plan (planning.py): save the settings, and restart the service as a trial if it is running."""
+"""Carry out a plan (planning.py): save the settings, and put them in force if the service is running."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from wesher.admin.settings.identity import IdentityBaseline, IdentityTrial, chec
 from wesher.admin.settings.identity_record import Identity
 from wesher.admin.settings.journal import read_messages
 from wesher.admin.settings.planning import SettingsPlan, get_daemon
+from wesher.admin.settings.reloading import change_in_place
 from wesher.admin.settings.service import GATEWAY_UNIT, list_units, restart
 from wesher.admin.settings.trial import try_settings
 from wesher.admin.settings.verdict import NAMESAKE_FAULTS
@@ -34,8 +35,8 @@ from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
 class Outcome(NamedTuple):
     """What to tell the user after a change.
 
-    If it `affects_forwarding`, the caller should run `wesher gateway`. The restart has set forwarding up already, but
-    only that command shows the result, and guests would keep the previous access rules until the watcher notices.
+    If it `affects_forwarding`, the caller should run `wesher gateway`. A restart sets forwarding up too, but only that
+    command shows the result, and guests would keep the previous access rules until the watcher notices.
     """
 
     text: str
@@ -46,14 +47,18 @@ class Outcome(NamedTuple):
 def apply_plan(
     unit: str, file: SettingsFile, plan: SettingsPlan, note: Callable[[str], None], *, force: bool
 ) -> Outcome:
-    """Save the plan's settings, and restart the service if it is running and a value has changed.
+    """Save the plan's settings. If the service is running and a value has changed, reload its rules or restart it.
 
-    Unless forced, the restart is a trial, which is rolled back if it does harm. `note` gets what the user should know
-    before the restart. Raises CommandError if the change is refused or fails, and OSError if a file can't be written.
+    Unless forced, a restart is a trial, which is rolled back if it does harm. `note` gets what the user should know
+    before it. Raises CommandError if the change is refused or fails, and OSError if a file can't be written.
     """
     if not plan.changed:
         file.write(plan.text)
         return Outcome(f"saved in {file.path}")
+
+    if plan.reload is not None:
+        change_in_place(unit, file, plan.text, plan.reload)
+        return describe_reload(plan)
 
     warnings = []
     if not {"WESHER_ACCEPT_ROUTES", "WESHER_INSIDE", "WESHER_ROUTES"}.isdisjoint(plan.changed):
@@ -83,6 +88,10 @@ def list_other_units(plan: SettingsPlan) -> list[str]:
     return [GATEWAY_UNIT] if "WESHER_ROUTES" in plan.changed else []
 
 
+def describe_reload(plan: SettingsPlan) -> Outcome:
+    return Outcome("the change is in force, and nothing was restarted", affects_forwarding=_affects_forwarding(plan))
+
+
 def describe_restart(
     unit: str, plan: SettingsPlan, began: float, warnings: Sequence[str], *, is_tested: bool
 ) -> Outcome:
@@ -97,9 +106,12 @@ def describe_restart(
         for line in read_messages(name, "warning", began):
             logged_warnings.append(f"{name} has logged a warning: {line}")
 
-    # The forwarding rules depend on the advertised subnets and, if this node has guests, on the access rules.
-    affects_forwarding = "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE))
-    return Outcome(text, [*logged_warnings, *warnings], affects_forwarding=affects_forwarding)
+    return Outcome(text, [*logged_warnings, *warnings], affects_forwarding=_affects_forwarding(plan))
+
+
+def _affects_forwarding(plan: SettingsPlan) -> bool:
+    """The forwarding rules depend on the advertised subnets and, if this node has guests, on the access rules."""
+    return "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE))
 
 
 def _describe_local_overlaps(options: StartOptions) -> list[str]:

@@ -10,20 +10,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 
-from wesher.admin.settings.applying import Outcome, describe_restart, list_other_units
+from wesher.admin.settings.applying import Outcome, describe_reload, describe_restart, list_other_units
 from wesher.admin.settings.clients import list_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import SettingsPlan, UnknownConnections, get_daemon, review_rules
-from wesher.admin.settings.service import restart, start_guard
+from wesher.admin.settings.service import restart, start_guard_if_abandoned
 from wesher.common.config.options import describe_value
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.narrowing import only_closes
+from wesher.launcher.reload import ReloadFailed
 
 
 def is_closing(plan: SettingsPlan) -> bool:
-    """Return whether the plan restarts a running node, and only to take access away."""
+    """Return whether the plan changes a running node, and only to take access away."""
     if not plan.changed or not plan.is_running:
         return False
     try:
@@ -47,17 +49,24 @@ def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str
 
 
 def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
-    """Restart with new settings that only take access away. Raises OSError if a file can't be written.
+    """Put settings in force that only take access away: in place or, if that fails, with a restart. Raises OSError if
+    a file can't be written.
 
     If the restart fails before the helper has put the settings in force, restore the old ones and raise CommandError.
     A later failure is only a warning, because a hostile agent could otherwise get the access back by failing.
     """
     began = time.time()
-    start_guard(unit)  # a separate process, which rolls back if this one dies
+    start_guard_if_abandoned(unit, file)  # a separate process, which rolls back if this one dies
     ignore_signals()
     file.begin_trial(plan.text)
-    fault = restart(unit, list_other_units(plan))
 
+    if plan.reload is not None:
+        with suppress(ReloadFailed):
+            plan.reload.carry_out()
+            file.end_trial()
+            return describe_reload(plan)
+
+    fault = restart(unit, list_other_units(plan))
     if fault and not _has_helper_applied(plan):
         file.restore()
         remaining_fault = restart(unit)

@@ -59,12 +59,12 @@ class SettingsFile:
         return cls(path, instance.lock_file, instance)
 
     @property
-    def _previous(self) -> str:
+    def backup_path(self) -> str:
         return f"{self.path}.before-set"
 
     @property
     def is_on_trial(self) -> bool:
-        return os.path.exists(self._previous)
+        return os.path.exists(self.backup_path)
 
     def locked(self, on_wait: Callable[[], None] | None) -> AbstractContextManager[None]:
         """Hold the lock, as `hold_lock` does."""
@@ -115,25 +115,25 @@ class SettingsFile:
         """Write `text`, but keep the present file for `restore`."""
         self._replace(self.read())  # creates the file if it is missing
         with prepare_file(self.path, text) as replace:
-            os.link(self.path, self._previous)
+            os.link(self.path, self.backup_path)
             self._sync()
             replace()
 
     def restore(self) -> None:
         """Put the previous file back. The trial stays open, in case we are killed before the service has restarted."""
-        if os.path.exists(self.path) and os.path.samefile(self._previous, self.path):
+        if os.path.exists(self.path) and os.path.samefile(self.backup_path, self.path):
             return
         temporary = name_temporary(self.path)
         with suppress(FileNotFoundError):
             os.unlink(temporary)
-        os.link(self._previous, temporary)
+        os.link(self.backup_path, temporary)
         os.rename(temporary, self.path)
 
     def end_trial(self) -> None:
         """Make the present file final."""
         self._sync()
         self.save_as_last_good()
-        os.unlink(self._previous)
+        os.unlink(self.backup_path)
         self._sync()
 
     def save_as_last_good(self) -> None:

@@ -47,18 +47,26 @@ from wesher.common.config.options import GUESTS_FILE, NODE_NAME_OPTION
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text
-from wesher.common.mesh_file.parser import ALLOW
+from wesher.common.mesh_file.parser import ALLOW, GUESTS
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError, NeedsForce, UserError
 from wesher.common.policy.grants import FromGuest, FromNode, Source
 from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, read_env_file, read_variables
-from wesher.common.service.systemd import Service, can_run_services, is_installed, list_environment_files, read_service
+from wesher.common.service.systemd import (
+    Service,
+    can_run_services,
+    is_installed,
+    list_environment_files,
+    read_command,
+    read_service,
+)
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError
 from wesher.common.wording.advice import update_setup
 from wesher.gateway.guests import Guest, read_guests, read_port
 from wesher.launcher.node_name import read_recorded_name
+from wesher.launcher.reload import Reload, plan_reload
 from wesher.launcher.wireguard.blocking import has_record
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 
@@ -80,6 +88,7 @@ class SettingsPlan(NamedTuple):
     changes: Sequence[Change]
     text: str  # of the new settings file
     fallback: str | None = None  # the last good text, if the plan starts from that instead of the file
+    reload: Reload | None = None  # if the running helper can take the change without a restart
 
     @property
     def is_running(self) -> bool:
@@ -164,7 +173,7 @@ def plan_changes(
 
     # These variables start or stop coming from the mesh file.
     with_new_origin = set(old_marked).symmetric_difference(new_marked)
-    return SettingsPlan(
+    plan = SettingsPlan(
         service=service,
         settings=settings,
         options=options,
@@ -172,6 +181,20 @@ def plan_changes(
         text=new_text,
         fallback=fallback,
     )
+    return plan._replace(reload=_find_reload(plan))
+
+
+def _find_reload(plan: SettingsPlan) -> Reload | None:
+    """Return how the running helper takes the plan, or None unless that only changes what the helper can reload."""
+    if not plan.changed or not {ALLOW, GUESTS}.issuperset(plan.changed):
+        return None
+    if plan.service is None or plan.service.helper is None or not plan.is_running:
+        return None
+
+    helper_unit = plan.service.helper
+    words, environment = read_command(helper_unit, unchecked=OPTIONS_BY_VARIABLE if plan.fallback is None else ())
+    changes = {change.option.env_var: change.new for change in plan.changes if change.old != change.new}
+    return plan_reload(helper_unit["Id"].removesuffix(".service"), words, environment | changes)
 
 
 def _list_planned_changes(

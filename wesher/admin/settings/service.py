@@ -101,8 +101,23 @@ def _read_error(unit: str, since: float) -> str:
 def start_guard(unit: str) -> None:
     """Start `wesher service guard` as a unit of its own, which outlives this process and its login session. It waits
     for the lock, which the caller must hold if it is about to begin a trial. Raises CommandError."""
+    _run_as_unit(*_make_guard_command(unit))
+
+
+def start_guard_if_abandoned(unit: str, file: SettingsFile) -> None:
+    """Like `start_guard`, but leave the waiting to flock(1), and only start the guard if a trial is then still open.
+    Starting Python would take longer than a change without a restart does."""
+    script = 'flock "$1" test ! -e "$2" || { shift 2; exec "$@"; }'
+    _run_as_unit("/bin/sh", "-c", script, "sh", file.lock_path, file.backup_path, *_make_guard_command(unit))
+
+
+def _make_guard_command(unit: str) -> list[str]:
+    return [sys.executable, "-I", "-m", "wesher", "service", "guard", unit]
+
+
+def _run_as_unit(*command: str) -> None:
     options = ("--quiet", "--collect", "--service-type=exec", "--description=wesher: undo an interrupted wesher set")
-    done = run_program("systemd-run", *options, sys.executable, "-I", "-m", "wesher", "service", "guard", unit)
+    done = run_program("systemd-run", *options, *command)
     if done.returncode != 0:
         raise CommandError(f"systemd-run failed: {done.stderr.strip()}; nothing was changed")
 

@@ -31,6 +31,7 @@ from wesher.common.parsing.fields import (
     read_base64,
 )
 from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.policy.method import Method
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.paths import PATH_REASONS, PathReason
@@ -63,12 +64,18 @@ def _read_path_reason(text: str) -> str | None:
     return text if text in PATH_REASONS else None
 
 
+def _read_method(text: str) -> Method | None:
+    """Return the Method of this name, or None, because a later version may have more."""
+    return Method(text) if text in tuple(Method) else None
+
+
 Box = Annotated[bytes, read_base64]
 Expiry = Annotated[int, check_expiry]
 GuestsText = Annotated[str, _check_guests]
 Key = Annotated[bytes, parse_public_key]
 Text = Annotated[str, replace_unprintable]
 KnownReason = Annotated[PathReason | None, _read_path_reason]
+KnownMethod = Annotated[Method | None, _read_method]
 RulesText = Annotated[str, _check_rules]
 TokenText = Annotated[str, make_pattern_validator("[!-~]{1,16384}")]
 Variable = Annotated[str, make_pattern_validator("WESHER_[A-Z_]{1,32}")]
@@ -361,19 +368,22 @@ class GetPlan:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """The answer to GetPlan. `present` has the value of each setting that would change, or would start or stop coming
-    from the file."""
+    from the file. `method` is None if the node doesn't say how it would take them."""
 
     present: Values
     warnings: tuple[Text, ...] = ()
     digest: Annotated[str, make_pattern_validator("[0-9a-f]{64}")] | None  # None for a container, which can't apply it
+    method: KnownMethod | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Apply(GetPlan):
-    """Carry out a plan. The node refuses unless its plan still has this `digest`."""
+    """Carry out a plan. The node refuses unless its plan still has this `digest`. Unless it `may_restart`, it also
+    refuses a change that has come to need a trial, since other nodes may be changing at the same time."""
 
     digest: Text
     may_open: bool = False
+    may_restart: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
