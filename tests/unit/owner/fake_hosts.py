@@ -36,6 +36,7 @@ from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host import clock
 from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.policy.exit_filter import ExitFilter
+from wesher.common.policy.method import Method
 from wesher.common.rpc import diagnosis, protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
 from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
@@ -78,6 +79,7 @@ class FakeHost:
     is_installed: bool = True
     is_joined: bool = True
     is_container: bool = False
+    method: Method | None = None  # that its plans name
     advertised_address: Address | None = None
     is_hidden: bool = False
     has_login: bool = True
@@ -350,7 +352,8 @@ class FakeHost:
                     value = self.settings.get(variable, "")
                     if value != wanted_value:
                         present.append((variable, value))
-                return protocol.Plan(present=tuple(present), digest=None if self.is_container else self._digest)
+                digest = None if self.is_container else self._digest
+                return protocol.Plan(present=tuple(present), digest=digest, method=self.method)
         return Done()
 
     def _answer_about_identity(self, request: Any) -> object:

@@ -15,6 +15,7 @@ from tests.lab import pages
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, make_key
 from wesher.common.config.options import describe_value
+from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Guest, Health, Member, Refusal
 from wesher.common.wording.text import Name
@@ -198,6 +199,7 @@ def test_the_guide_shows_a_real_plan(desk: Desk) -> None:
     desk.append(earlier)
     desk.succeed("apply")
     desk.append(last)
+    desk.network.hosts["db1"].method = Method.IN_PLACE
     assert f"$ wesher-owner plan\n{desk.run('plan').out}" in pages.MANAGE.list_blocks("text")
 
 

@@ -15,6 +15,7 @@ from wesher.common.config.changes import list_changes
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.findings import Finding, Severity, problem, warning
 from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.policy.method import Method
 from wesher.common.rpc.protocol import GetPlan, Guest
 from wesher.common.wording.text import Name
 from wesher.owner.changes import conflicts
@@ -71,6 +72,7 @@ class Plan:
     The nodes' own review (survey/review.py) adds:
 
     digests      what each node wants to see again when it gets its settings. A container, which can't, has None.
+    methods      how it will take them
     remarks      its warnings
     """
 
@@ -89,6 +91,7 @@ class Plan:
     waiting: Mapping[str, str]
     findings: Sequence[Finding]
     digests: Mapping[str, str | None] = field(default_factory=dict)
+    methods: Mapping[str, Method] = field(default_factory=dict)
     remarks: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property
@@ -99,6 +102,16 @@ class Plan:
     def settable(self) -> list[str]:
         """The nodes that differ from the file, and can change their own settings."""
         return [name for name in self.nodes if self.digests[name] is not None]
+
+    @property
+    def restarting(self) -> list[str]:
+        """The `settable` nodes that restart. That can cut a tunnel, so they are changed in turns."""
+        return [name for name in self.settable if self.methods[name].restarts]
+
+    @property
+    def immediate(self) -> list[str]:
+        """The other `settable` nodes, which are all changed at once."""
+        return [name for name in self.settable if not self.methods[name].restarts]
 
     @property
     def containers(self) -> list[str]:

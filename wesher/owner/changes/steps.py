@@ -3,7 +3,7 @@
     record      every node notes the file's guests, and the revocations that it has missed
     withdraw    hubs and exits take away whatever the file doesn't give the guests
     prepare     hubs start or stop the interfaces whose routes are about to change
-    configure   the nodes get their settings, in turns (turns.py)
+    configure   the nodes get their settings: all at once those that don't restart, and then the others in turns
     admit       hubs and exits give the guests their new rights
 
 Whatever a guest loses goes before any setting changes, and whatever it gains comes after all of them. So wherever a run
@@ -146,6 +146,7 @@ def configure_node(plan: Plan, name: str, *, may_open: bool) -> Apply:
         cut_off=request.cut_off,
         digest=plan.digests[name] or "",
         may_open=may_open,
+        may_restart=plan.methods[name].restarts,
     )
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from wesher.common.config.settings import Settings
+from wesher.common.policy.method import Method
 from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
@@ -38,6 +39,7 @@ class Closing:
     select_wanted: Callable[[Facts], Settings]
     changes: dict[str, NodeChange] = field(default_factory=dict)
     still_open_nodes: list[str] = field(default_factory=list)  # those on which something remains open
+    _restarting: list[str] = field(default_factory=list)  # those that can't make their change in place
 
     def plan(self, nodes: Iterable[Facts]) -> None:
         """Fill in `changes` and `still_open_nodes`. A node that can't make its change is set aside in the session."""
@@ -54,7 +56,8 @@ class Closing:
                 self.changes[name] = closure.change
 
         # The user must not be offered what a node will refuse, such as a rule that cuts off an open connection.
-        _, refusals = self.session.try_each(self._ask_for_review, self.changes)
+        reviews, refusals = self.session.try_each(self._ask_for_review, self.changes)
+        self._restarting = [name for name, (_, review) in reviews.items() if (review.method or Method.CLOSE).restarts]
         for name, refusal in refusals.items():
             del self.changes[name]
             self._give_up(name, refusal)
@@ -67,20 +70,22 @@ class Closing:
 
         def close(host: Host) -> Done:
             with terminal.track(host.name, activity):
-                request, warnings = self._ask_for_review(host)
-                terminal.quote(host.name, warnings)
+                request, review = self._ask_for_review(host)
+                terminal.quote(host.name, review.warnings)
                 return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
-        answers, failures = self.session.try_each(close, self.changes, limit=_MAX_RESTARTS)
+        in_place = [name for name in self.changes if name not in self._restarting]
+        answers, failures = self.session.try_each(close, in_place)
+        later_answers, later_failures = self.session.try_each(close, self._restarting, limit=_MAX_RESTARTS)
 
         closed = []
-        for name, answer in answers.items():
+        for name, answer in (answers | later_answers).items():
             terminal.quote(name, answer.warnings)
             if answer.needs_restart:  # the new settings are saved, but not yet in force
                 self.still_open_nodes.append(name)
             else:
                 closed.append(name)
-        for name, error in failures.items():
+        for name, error in (failures | later_failures).items():
             self._give_up(name, error)
         return closed
 
@@ -88,9 +93,9 @@ class Closing:
         self.session.add_failure(name, error)
         self.still_open_nodes.append(name)
 
-    def _ask_for_review(self, host: Host) -> tuple[Apply, Sequence[str]]:
+    def _ask_for_review(self, host: Host) -> tuple[Apply, Plan]:
         """Have the node check the change that only takes access away. Return the request that makes it, and the node's
-        warnings. Raises HostError if the node refuses.
+        answer. Raises HostError if the node refuses.
 
         Its settings are read afresh, because older ones could reopen what a colleague has just closed.
         """
@@ -106,7 +111,7 @@ class Closing:
 
         # With the review's digest, the node refuses the request if it would no longer do what was reviewed.
         review = host.ask(GetPlan(values=values, cut_off=cut_off), Plan, TEST_TIMEOUT_S)
-        return Apply(values=values, cut_off=cut_off, digest=review.digest or ""), review.warnings
+        return Apply(values=values, cut_off=cut_off, digest=review.digest or ""), review
 
     def _plan_node(self, node: Facts) -> Closure:
         """Return how the node takes access away. Raises HostError if that would cut off one of our logins, if the node

@@ -196,8 +196,7 @@ class Rollout:
             session.require(plan.hubs, "a guest may still have its tunnel")
             session.require(plan.exits, "an exit may still let too much through")
             hubs.prepare()  # start or stop the guests' interfaces whose routes are about to change
-            if plan.settable:  # the nodes whose settings differ and can be changed; they go in turns
-                Trials(session, plan, opened, self.applied).run()
+            Trials(session, plan, opened, self.applied).run()
         except CommandError as error:
             if plan.scope.may_fall_back:
                 self._close_and_raise(error, self._plan_closing(), withdrawal)

@@ -1,4 +1,8 @@
-"""Give the nodes their settings in turns. Each tries them, and rolls back by itself if they cut it off."""
+"""Give the nodes their settings.
+
+The nodes that take theirs without a restart can't lose a tunnel, so they go first and all at once, and nothing is
+tested. The others go in turns. Each tries its settings, and rolls back by itself if they cut it off.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +36,18 @@ class Trials:
     applied: list[str]
 
     def run(self) -> None:
-        """Change the nodes in turns. Raises CommandError as soon as a turn fails or breaks a tunnel."""
+        """Change the nodes. Raises CommandError as soon as one has failed, or a turn has broken a tunnel."""
+        if immediate := self.plan.immediate:
+            self._send_settings(immediate, "applying its new settings")
+            self.session.require(immediate, "apply has stopped")
+        if self.plan.restarting:
+            self._take_turns()
+
+    def _take_turns(self) -> None:
         session = self.session
         watch = TunnelWatch.begin(session, session.working)
-        local = [name for name in self.plan.settable if session.hosts[name].login.is_local]
-        remote = [name for name in self.plan.settable if name not in local]
+        local = [name for name in self.plan.restarting if session.hosts[name].login.is_local]
+        remote = [name for name in self.plan.restarting if name not in local]
 
         # The gateways of new subnets go first, and then the hubs (`_rank`). Nodes of equal rank form a stage, and no
         # node may be changed ahead of an earlier stage. Of nodes that stand in for each other, such as the relays, one
@@ -92,8 +103,8 @@ class Trials:
                     "previous file again"
                 )
 
-    def _send_settings(self, names: Sequence[str]) -> None:
-        """Have these nodes try their new settings. One that fails is set aside in the session.
+    def _send_settings(self, names: Sequence[str], activity: str = "trying its new settings") -> None:
+        """Send these nodes their new settings. One that fails is set aside in the session.
 
         Raises CommandError if we lose the connection to a node, because we then don't know which settings it has.
         """
@@ -103,7 +114,7 @@ class Trials:
             return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
         with terminal.noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
-            for name, done in self.session.each("trying its new settings", change, names).items():
+            for name, done in self.session.each(activity, change, names).items():
                 self.applied.append(name)
                 terminal.quote(name, done.warnings)
 

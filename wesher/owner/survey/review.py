@@ -10,6 +10,7 @@ from wesher.common.config.changes import BY_VARIABLE, Change
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
 from wesher.owner.changes.nodes import NodeChange, is_too_old_for
 from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Scope, diff
@@ -117,4 +118,5 @@ def review(session: Session, plan: Plan) -> Plan:
 
     digests = {name: answer.digest for name, answer in answers.items()}
     remarks = {name: answer.warnings for name, answer in answers.items()}
-    return replace(plan, nodes=nodes, digests=digests, remarks=remarks)
+    methods = {name: answer.method or Method.TRIAL for name, answer in answers.items()}  # if in doubt, take turns
+    return replace(plan, nodes=nodes, digests=digests, methods=methods, remarks=remarks)

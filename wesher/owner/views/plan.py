@@ -8,6 +8,7 @@ from typing import Final
 
 from wesher.common.findings import Severity
 from wesher.common.output.messages import CommandError
+from wesher.common.policy.method import Method
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
@@ -22,6 +23,13 @@ from wesher.owner.views.guests import describe_adoption
 from wesher.owner.views.members import members_to_json
 
 NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
+
+_METHODS: Final = {
+    Method.SAVE: "Only saved",
+    Method.IN_PLACE: "Changed at once, without a restart",
+    Method.CLOSE: "Changed in turns, with a restart",
+    Method.TRIAL: "Changed in turns, with a restart",
+}
 
 
 def show_findings(plan: Plan) -> None:
@@ -57,13 +65,22 @@ def show_review(plan: Plan) -> None:
 
 
 def describe_plan(plan: Plan) -> list[terminal.Shown]:
-    """Return the plan's effects on access, then its guests and exits, and then its settings."""
+    """Return the plan's effects on access, then its guests and exits, its settings, and how the nodes take them."""
     return terminal.join_paragraphs(
         describe_effects(plan.nodes, plan.file, [*plan.fleet.names, *plan.fleet.tokens]),
         _describe_guests(plan),
         [make_guest_table(plan.exit_changes)],
         describe_settings(plan.nodes, plan.file.inventory),
+        _describe_methods(plan),
     )
+
+
+def _describe_methods(plan: Plan) -> Iterator[str]:
+    """Yield a line for each way in which nodes take their settings, in the order of the rollout."""
+    for text in dict.fromkeys(_METHODS.values()):
+        names = [name for name in plan.settable if _METHODS[plan.methods[name]] == text]
+        if names:
+            yield f"{text}: {abbreviate_list(names, 20)}"
 
 
 def make_guest_table(changes: Sequence[GuestChange]) -> terminal.Table:
@@ -194,7 +211,8 @@ def plan_to_json(plan: Plan | None, errors: Mapping[str, object], applied: Colle
     if plan is not None:
         wording = EffectWording(plan.file, [*plan.fleet.names, *plan.fleet.tokens])
         for name, change in plan.nodes.items():
-            outcome = {"warnings": plan.remarks[name], "applied": name in applied}
+            method = None if plan.digests[name] is None else plan.methods[name]  # a container has to be recreated
+            outcome = {"method": method, "warnings": plan.remarks[name], "applied": name in applied}
             nodes.append({"name": name, **wording.to_json(change), **outcome})
         guests = [change._asdict() for change in (*plan.guest_changes, *plan.exit_changes)]
         members = members_to_json(plan.fleet.members)

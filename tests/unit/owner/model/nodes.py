@@ -45,6 +45,8 @@ from wesher.common.config import options
 from wesher.common.config.changes import BY_VARIABLE, apply_changes
 from wesher.common.config.settings import Settings
 from wesher.common.host import addresses, files, release, signals
+from wesher.common.policy.method import Method, can_change_in_place
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc import protocol
 from wesher.common.service import instance, running_helper, systemd
 from wesher.common.service.instance import read_variables
@@ -54,6 +56,7 @@ from wesher.common.wording.text import Name
 from wesher.gateway import exit_filter, state, upkeep
 from wesher.gateway.guests import read_guests, read_link
 from wesher.gateway.rules import Forwarding
+from wesher.launcher import reload
 from wesher.owner.process import Outcome
 
 _SETTINGS_FILE: Final = "settings"
@@ -72,6 +75,8 @@ class Trouble(Enum):
     FALLS_ASLEEP = auto()  # when it is about to change something
     FULL_DISK = auto()
     SLOW_CLOCK = auto()  # by a month
+    REFUSES_RULES = auto()  # its running helper does
+    HELPER_DIES = auto()  # once it has loaded new rules, and before it has said so
     DROPS_CHANGES = auto()  # root lies from here on: it answers "done", and does nothing
     INVENTS_REVOCATIONS = auto()
     INVENTS_A_LOGIN = auto()  # it says that every login comes from a guest
@@ -82,7 +87,7 @@ LIES: Final = (Trouble.DROPS_CHANGES, Trouble.INVENTS_REVOCATIONS, Trouble.INVEN
 
 @dataclass(eq=False)
 class Node(FakeHost):
-    """`settings` are those that it runs with, which are the saved ones as of its last start."""
+    """`settings` are those that it runs with, which are the saved ones as of its last start or reload."""
 
     directory: Path = Path()
     trouble: Trouble | None = None
@@ -92,6 +97,9 @@ class Node(FakeHost):
     clients: Sequence[clients.Client] = ()
     slandered: Sequence[Device] = ()  # the guests that it lies about
     asked_unit: str = _OWN_UNIT  # of the present request; only its own is installed
+    is_old: bool = False  # its release restarts for every change, and doesn't say so
+    restarts: int = 0
+    promised: Method | None = None  # in its last plan
 
     @property
     def published(self) -> dict[str, str]:
@@ -154,6 +162,7 @@ class Node(FakeHost):
         path.write_text(apply_changes(files.read_text(str(path)), changes))
 
     def start(self) -> None:
+        self.restarts += 1
         self.settings = read_variables(files.read_text(str(self.directory / _SETTINGS_FILE)))
 
     def _run_unwrapped(self, words: list[str], data: bytes) -> Outcome:
@@ -199,6 +208,7 @@ class Node(FakeHost):
         if self.trouble is Trouble.DROPS_CHANGES and is_change(data):
             return protocol.Done()
 
+        old_settings, old_restarts = self.settings, self.restarts
         with (
             chdir(self.directory),
             patch.object(_host, "node", self),
@@ -206,11 +216,16 @@ class Node(FakeHost):
             patch.object(advice, "_setup", advice.get_setup()),  # a request may change it
             redirect_stdout(io.StringIO()) as output,
         ):
-            rpc.rpc.callback(self.asked_unit)
+            rpc.rpc.callback(self.asked_unit, is_lasting=False)
         answer = protocol.decode(output.getvalue().encode(), *_list_messages())
 
         if isinstance(answer, protocol.Done):
             self._check_is_done(request)
+        if isinstance(answer, protocol.Done) and isinstance(request, protocol.Apply):
+            self._check_method(request, old_settings, has_restarted=self.restarts > old_restarts)
+        if isinstance(answer, protocol.Plan):
+            answer = replace(answer, method=None) if self.is_old else answer
+            self.promised = answer.method
         if isinstance(answer, protocol.Facts) and self.trouble is Trouble.INVENTS_REVOCATIONS:
             keys = tuple(parse_public_key(device.key) for device in self.slandered)
             return replace(answer, retired=replace(answer.retired, keys=keys))
@@ -229,6 +244,20 @@ class Node(FakeHost):
             assert self.forwarding.exit_filter == request.exit_filter
         elif hasattr(request, "keys"):
             assert keys.isdisjoint(map(encode_key, request.keys))
+
+    def _check_method(self, request: protocol.Apply, old_settings: Mapping[str, str], *, has_restarted: bool) -> None:
+        """A node does as it has said, only restarts in its turn, and never for a change among its rules and guests."""
+        if self.is_old:
+            assert request.may_restart
+            return
+        if self.trouble in (Trouble.REFUSES_RULES, Trouble.HELPER_DIES):  # closing then falls back on a restart
+            return
+        assert has_restarted is self.promised.restarts
+        assert request.may_restart or not has_restarted
+
+        changed = {name for name in BY_VARIABLE if old_settings.get(name, "") != self.settings.get(name, "")}
+        if changed <= {"WESHER_ALLOW", "WESHER_GUESTS"}:
+            assert not has_restarted or not all(old_settings.get(name) and self.settings.get(name) for name in changed)
 
     # --- The agent
 
@@ -340,6 +369,23 @@ def _list_messages() -> list[type]:
 
 
 @dataclass
+class _Reload:
+    """A node's helper, which is to run with the `wanted` settings."""
+
+    node: Node
+    wanted: dict[str, str]
+    is_undone: bool = True
+
+    def carry_out(self) -> None:
+        if self.node.trouble is Trouble.REFUSES_RULES:
+            raise reload.ReloadFailed("the helper cannot load the new rules")
+        self.node.settings = self.wanted
+        self.is_undone = False
+        if self.node.trouble is Trouble.HELPER_DIES:
+            raise reload.ReloadFailed("the helper has exited")
+
+
+@dataclass
 class _Host:
     """The operating system, as the node that is answering sees it."""
 
@@ -355,7 +401,19 @@ class _Host:
             "EnvironmentFiles": [(_SETTINGS_FILE, False)],
             "Environment": [],
         }
-        return systemd.Service((), read_variables(files.read_text(_SETTINGS_FILE)), properties, None)
+        helper = {
+            **properties,
+            "Id": "wesher-privhelper",
+            "EnvironmentFiles": [(_SETTINGS_FILE, True)],
+            "ExecStart": [("wesher-privhelper", [])],
+        }
+        return systemd.Service((), read_variables(files.read_text(_SETTINGS_FILE)), properties, helper)
+
+    def plan_reload(self, _service: str, _words: Sequence[str], environment: dict[str, str]) -> _Reload | None:
+        before, after = (Policy.of(Settings(variables)) for variables in (self.node.settings, environment))
+        if self.node.is_old or not can_change_in_place(before, after):
+            return None
+        return _Reload(self.node, environment)
 
     def restart(self, _unit: str, _others: Sequence[str] = ()) -> str:
         self.node.start()
@@ -412,6 +470,8 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         # The services
         service.restart: _host.restart,
         service.start_guard: _ignore,
+        service.start_guard_if_abandoned: _ignore,
+        reload.plan_reload: _host.plan_reload,
         service.read_messages: _ignore,
         systemd.has_systemd: lambda: False,
         running_helper._read_with_pid: _host.read_helper,

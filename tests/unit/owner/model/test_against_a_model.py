@@ -1,9 +1,10 @@
 """wesher-owner keeps its promises in random histories.
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
-sleep, lie or are rebuilt, logins name the wrong unit, the guests move or get a new key for their hub, days pass, and
-commands are interrupted. The nodes run their real code (nodes.py), and an independent model (meaning.py) works out who
-can reach what after every request, so the promises also hold in mid-command.
+sleep, lie, refuse new rules, run an old release or are rebuilt, logins name the wrong unit, the guests move or get a
+new key for their hub, days pass, and commands are interrupted. The nodes run their real code (nodes.py), and an
+independent model (meaning.py) works out who can reach what after every request, so the promises also hold in
+mid-command.
 """
 
 from __future__ import annotations
@@ -98,12 +99,14 @@ class Promises(RuleBasedStateMachine):
     def world(self) -> World:
         return self.team.world
 
-    @initialize(setup=st.sampled_from(SETUPS))
-    def start(self, setup: Setup) -> None:
+    @initialize(setup=st.sampled_from(SETUPS), old_nodes=st.lists(st.sampled_from(HOSTS), max_size=1))
+    def start(self, setup: Setup, old_nodes: Collection[str] = ()) -> None:
         self.team.on_change = lambda: None
         self.team.desk.refused = NO_QUESTION
         self.team.start(setup)
         self.team.on_change = self._observe
+        for name in old_nodes:
+            self.world.nodes[name].is_old = True
 
     # --- Git
 
@@ -719,6 +722,32 @@ def test_a_node_refuses_work_that_belongs_to_another_unit(history: Promises, kin
 
     done = hub.run(["wesher", "rpc", "--unit", "wesher@main"], encode(request))
     assert "wesher.service" in decode(done.output, Refusal).text
+
+
+@pytest.mark.parametrize("old_nodes", [(), (GATEWAY,)])
+def test_rules_and_guests_change_without_restarts_except_on_old_nodes(history: Promises, old_nodes: tuple[str]) -> None:
+    team = history.team
+    history.start(SETUPS[0], old_nodes)
+    restarts = {name: node.restarts for name, node in team.world.nodes.items()}
+
+    history._edit("anna", [ToggleRule("*", "anna-*:443")])
+    plan = team.run("anna", "plan").out
+    assert f"Changed at once, without a restart: {', '.join(sorted(set(HOSTS) - set(old_nodes)))}\n" in plan
+    assert (f"Changed in turns, with a restart: {GATEWAY}\n" in plan) is bool(old_nodes)
+
+    for words in ("apply --yes", team.make_guest_command("anna", "anna-pad"), "revoke anna-pad --yes"):
+        done = team.run("anna", words)
+        assert done.status == 0
+        assert ("testing the tunnels" in done.screen) is bool(old_nodes)
+    team.succeed("anna", "plan")
+    assert {name for name, node in team.world.nodes.items() if node.restarts > restarts[name]} == set(old_nodes)
+
+
+@pytest.mark.parametrize("trouble", [Trouble.REFUSES_RULES, Trouble.HELPER_DIES])
+def test_a_helper_that_fails_to_reload_opens_nothing_and_still_closes(history: Promises, trouble: Trouble) -> None:
+    changes = [ToggleRule("web*", "@bob:443"), ToggleRule("web*", "@bob:22")]
+    history.apply("anna", changes, Mishap("web1", trouble, lasts=True), None, cuts_off=False)
+    assert history.world.nodes["web1"].published["allow"] == "anna-*:22"
 
 
 @pytest.mark.parametrize("removal", REMOVALS, ids=repr)
