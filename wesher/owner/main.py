@@ -407,9 +407,10 @@ def apply(
 ) -> None:
     """Give the nodes their settings and access rules from the file.
 
-    One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. If a node fails, the
-    others still take away the access that the file doesn't give. A guest that the file lacks is cut off until the file
-    has it again. A node's owners, name, address and overlay net never change.
+    Access rules and guests change on all nodes at once. Nodes that have to restart go in turns, and one that loses a
+    tunnel rolls back by itself, which stops the run. If a node fails, the others still take away the access that the
+    file doesn't give. A guest that the file lacks is cut off until the file has it again. A node's owners, name,
+    address and overlay net never change.
 
     Exits with status 6 if a member without a login still differs from the file, and prints its fix. Needs an owner key
     only to give a node its guest-key.
