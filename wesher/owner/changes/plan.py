@@ -163,7 +163,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     guard = LockoutGuard(fleet, scope.cut_off)
     lockouts: dict[str, list[Lockout]] = {}
     is_about_whole_file = not scope.edited_guests  # as opposed to a command that only edits some guests
-    findings = list(_find_idle_assertions(fleet)) if is_about_whole_file else []
+    mistakes = list(_find_idle_assertions(fleet)) if is_about_whole_file else []
 
     # Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel.
     revoked_guests = []
@@ -171,7 +171,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
         if witness := fleet.guest_history.find_witness(entry):  # whoever says that the guest is revoked
             revoked_guests.append(name)
             text = f"according to {witness}, the guest {name} has a key or an address that was revoked for good"
-            findings.append(problem(f"{text}; update your copy of the file, or delete that section"))
+            mistakes.append(problem(f"{text}; update your copy of the file, or delete that section"))
     file = fleet.file.leave_out_guests(revoked_guests) if revoked_guests else fleet.file
 
     # Compare the guests that each node serves with the file's. This covers every node, since any may be about to become
@@ -185,7 +185,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
         # A guest that carries one of our logins keeps its tunnel, and the login is reported as a lock-out.
         spared[name] = guard.list_endangered_guests(hub)
         lockouts[name] = list(spared[name].values())
-    findings += conflicts.check_guests(file, fleet, guest_comparisons.values(), hubs)
+    mistakes += conflicts.check_guests(file, fleet, guest_comparisons.values(), hubs)
 
     # Of the hubs that lack their guest-key, the `recipients` will be sent it, and the others are left `waiting`.
     recipients, waiting = _plan_key_deliveries(fleet, hubs, scope)
@@ -207,11 +207,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
 
     # Compare the exit nodes' filters, which limit what guests reach at the nodes' public addresses.
     exits = {}
-    if scope.new_nodes:
-        # The command has just added nodes, and this plan only has the exits filter their public addresses. No mistake
-        # that was found above may prevent that.
-        findings.clear()
-    findings += list_exit_warnings(file, fleet)
+    findings = list(list_exit_warnings(file, fleet))
     for change in compare_exits(file, fleet, chosen, scope.released, only=scope.new_nodes):
         endangered = guard.list_endangered_addresses(change)
         exits[change.hub] = change.sparing(endangered)  # the addresses of our logins stay open while the rest closes
@@ -222,6 +218,10 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     # Warn of whatever in the file probably isn't what was meant, such as a section that matches no node.
     doubts = [*file.list_doubts([*fleet.names, *fleet.tokens]), *describe_missing_routes(file)]
     findings += map(warning, dict.fromkeys(doubts))
+
+    # A plan for new nodes only has the exits filter their public addresses, which no mistake elsewhere may prevent.
+    if not scope.new_nodes:
+        findings = [*mistakes, *findings]
     return Plan(
         fleet=fleet,
         file=file,
