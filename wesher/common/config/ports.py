@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import reduce
 from typing import Any, Final, NamedTuple
 
 from wesher.common.ranges import Ranges, intersect_ranges, merge_ranges, subtract_ranges
@@ -13,14 +14,15 @@ PROTOCOLS: Final = ("tcp", "udp")
 _LAST_PORT: Final = 65535
 MAX_PORT_RANGES: Final = 256  # in one rule
 
-_RANGE: Final = re.compile(r"(?:(?P<first>[0-9]{1,10})(?:-(?P<last>[0-9]{1,10}))?|\*(?=/))(?:/(?P<protocol>tcp|udp))?")
+_PROTOCOL: Final = f"(?P<protocol>{'|'.join(PROTOCOLS)})"
+_RANGE: Final = re.compile(r"(?:(?P<first>[0-9]{1,10})(?:-(?P<last>[0-9]{1,10}))?|\*(?=/))" + f"(?:/{_PROTOCOL})?")
 
 _HINTS: Final = (
     (r"\*", "* stands for every port, so it needs no others beside it"),
     (r"any|all", "use * for every port"),
     (r"icmp.*|ping", "every node answers pings, so they need no rule"),
-    (r"[0-9-]+/(?!(?:tcp|udp)$).*", "the protocol must be tcp or udp, and a port without one is open for both"),
-    (r"(?![0-9-]+/).*(?:tcp|udp).*", "put the protocol after each port, as in 5432/tcp+53/udp, or use */tcp"),
+    (rf"[0-9-]+/(?!{_PROTOCOL}$).*", "the protocol must be tcp or udp, and a port without one is open for both"),
+    (rf"(?![0-9-]+/).*{_PROTOCOL}.*", "put the protocol after each port, as in 5432/tcp+53/udp, or use */tcp"),
     (r"[0-9]+(?::|\.\.)[0-9]+", "use a dash for a range, as in 8000-8099"),
     (r"[a-z0-9]*:[a-f0-9]*:.*", "an IPv6 destination needs brackets, as in ci:[fd00::/64]:443"),
     (r"[a-z][^:]*:.*", "a rule is NAMES:PORTS, and names a group of the mesh file as in @admins:22"),
@@ -90,7 +92,7 @@ class Ports(tuple[PortRange, ...]):
     def union(cls, sets: Iterable[Ports]) -> Ports:
         """Return the ports that are in any of the `sets`, as | does."""
         ports = cls(port_range for ports in sets for port_range in ports)
-        return _combine(merge_ranges(ports.select("tcp")), merge_ranges(ports.select("udp")))
+        return _combine({protocol: merge_ranges(ports.select(protocol)) for protocol in PROTOCOLS})
 
     @classmethod
     def decode(cls, stored: Iterable[Sequence[Any]]) -> Ports:
@@ -129,10 +131,10 @@ class Ports(tuple[PortRange, ...]):
         return Ports.union((self, other))
 
     def __and__(self, other: Ports) -> Ports:
-        return _combine(*(intersect_ranges(self.select(protocol), other.select(protocol)) for protocol in PROTOCOLS))
+        return _combine({name: intersect_ranges(self.select(name), other.select(name)) for name in PROTOCOLS})
 
     def __sub__(self, other: Ports) -> Ports:
-        return _combine(*(subtract_ranges(self.select(protocol), other.select(protocol)) for protocol in PROTOCOLS))
+        return _combine({name: subtract_ranges(self.select(name), other.select(name)) for name in PROTOCOLS})
 
     def __str__(self) -> str:
         """Return the ranges as a rule has them: 22+8000-8099+53/udp."""
@@ -157,11 +159,14 @@ ALL_PORTS: Final = Ports.of([(1, _LAST_PORT)])
 ALL_TRAFFIC: Final = Ports.of([(0, _LAST_PORT)])
 
 
-def _combine(tcp: Ranges, udp: Ranges) -> Ports:
-    """Return the set with these merged ranges. A port that both protocols have is listed once, without a protocol."""
-    if tcp == udp:
-        return Ports.of(tcp)
-    shared = Ports.of(intersect_ranges(tcp, udp))
-    only_tcp = Ports.of(subtract_ranges(tcp, udp), "tcp")
-    only_udp = Ports.of(subtract_ranges(udp, tcp), "udp")
-    return Ports(sorted((*shared, *only_tcp, *only_udp)))
+def _combine(by_protocol: Mapping[str, Ranges]) -> Ports:
+    """Return the set with these merged ranges. A port that every protocol has is listed once, without a protocol."""
+    distinct = set(by_protocol.values())
+    if len(distinct) == 1:
+        return Ports.of(distinct.pop())
+
+    shared = reduce(intersect_ranges, distinct)
+    port_ranges = list(Ports.of(shared))
+    for protocol, ranges in by_protocol.items():
+        port_ranges += Ports.of(subtract_ranges(ranges, shared), protocol)
+    return Ports(sorted(port_ranges))

@@ -32,7 +32,11 @@ def predict_settings(file: MeshFile, facts: Facts) -> Settings:
 
 
 def select_changes(file: MeshFile, facts: Facts) -> dict[str, str]:
-    """Return the values that the file gives the node, including the empty ones of the settings that it resets."""
+    """Return what `apply` would write on the node, by variable, whether or not the node has those values already.
+
+    That is the file's settings for it, and an empty value, which means the default, for each setting that the node took
+    from an earlier version of the file and that this version lacks.
+    """
     set_by_file = [variable for variable in facts.from_file if variable in BY_VARIABLE]
     return add_resets(file.select(facts.name.raw), set_by_file)
 

@@ -83,12 +83,13 @@ class MemberState:
         return f"{prefix}*"
 
     @property
-    def is_doubtful(self) -> bool:
+    def may_differ(self) -> bool:
+        """Whether the member differs from the file or may be hiding that, by being online but not answering."""
         return bool(self.drift) or self.silence is Silence.NO_ANSWER
 
     @property
     def is_failure(self) -> bool:
-        return self.is_doubtful and not self.is_waived
+        return self.may_differ and not self.is_waived
 
     @property
     def routes(self) -> Policy | None:

@@ -113,7 +113,7 @@ def _summarise(file: MeshFile, label: str, states: Sequence[MemberState]) -> Spa
         if state.verdict is Verdict.WIDE_OPEN and not state.drift:
             notes.append("as in the file")
         notes += [text for setting, text in _DRIFT_NOTES.items() if setting in state.drift]
-        if state.is_doubtful and state.is_waived:  # doubtful: it has drift, or is online but hasn't answered
+        if state.may_differ and state.is_waived:
             notes.append("waived")
         verdict = f"{state.verdict} ({'; '.join(notes)})" if notes else state.verdict
         names_by_verdict.setdefault(verdict, []).append(state.member.name)
