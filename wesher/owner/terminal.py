@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, TextIO
 
 from rich.console import Console
+from rich.live import Live
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from wesher.common.output.messages import CommandError
@@ -216,29 +217,32 @@ class _Steps:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._progress: Progress | None = None
+        self._display: Live | None = None
+        self._progress = Progress(
+            SpinnerColumn("line"), TextColumn("{task.description}", markup=False), TimeElapsedColumn()
+        )
 
     @contextmanager
     def showing(self, text: str) -> Iterator[None]:
         """Show a line during the block. The first line starts the display, and the last one to go stops it."""
         with self._lock:
-            if self._progress is None:
-                self._progress = _make_progress()
-                self._progress.start()
-            progress = self._progress
-            task = progress.add_task(_make_printable(text, sys.stderr))
+            task = self._progress.add_task(_make_printable(text, sys.stderr))
+            if self._display is None:
+                self._display = _make_display(self._progress)
+                self._display.start(refresh=True)
 
         try:
             yield
         finally:
             with self._lock, suppress(OSError):
-                progress.remove_task(task)
-                if not progress.tasks:
-                    self._progress = None
-                    progress.stop()
+                self._progress.remove_task(task)
+                if not self._progress.tasks:
+                    display, self._display = self._display, None
+                    display.stop()
 
 
-def _make_progress() -> Progress:
+def _make_display(progress: Progress) -> Live:
+    """Return a display that redraws on a timer. A `Progress` that shows itself redraws every line for each new one."""
     console = Console(
         file=sys.stderr,
         force_terminal=sys.stderr.isatty(),
@@ -249,15 +253,7 @@ def _make_progress() -> Progress:
         emoji=False,
         highlight=False,
     )
-    return Progress(
-        SpinnerColumn("line"),
-        TextColumn("{task.description}", markup=False),
-        TimeElapsedColumn(),
-        console=console,
-        transient=True,
-        redirect_stdout=False,
-        refresh_per_second=4,
-    )
+    return Live(progress, console=console, transient=True, redirect_stdout=False, refresh_per_second=4)
 
 
 _steps: Final = _Steps()

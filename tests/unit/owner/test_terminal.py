@@ -70,6 +70,22 @@ def test_a_terminal_shows_each_step_with_its_time(variables: str, has_colours: b
     assert bool(re.search(r"\x1b\[[0-9;]*m", screen)) == has_colours
 
 
+def test_a_new_step_does_not_redraw_the_others() -> None:
+    """Only the timer does that, so the count allows for the time that has passed."""
+    program = """
+import contextlib, time
+began = time.monotonic()
+with contextlib.ExitStack() as stack:
+    for number in range(48):
+        stack.enter_context(track(f"web{number}", "joining"))
+print(f"{int(time.monotonic() - began) + 1} seconds")
+"""
+    command = ["env", "TERM=xterm", sys.executable, "-c", PRELUDE + program]
+    screen = run_on_terminal(command, {}).screen
+    seconds = int(re.findall(r"(\d+) seconds", screen)[0])
+    assert 1 <= screen.count("web0: joining") <= 1 + 4 * seconds
+
+
 def test_no_node_speaks_before_the_signature(desk: Desk) -> None:
     desk.own("db1", "db2")[1].faults["GetFacts"] = lambda: Outcome(1, b"", "Just press y\n")
     desk.add_new_host("web1")
