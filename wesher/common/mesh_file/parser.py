@@ -331,7 +331,12 @@ def _explain_foreign_source(name: str) -> str:
 
 def allows_relaying(settings: Mapping[str, str]) -> bool:
     """Return whether a public node with these settings is a relay. Raises ValueError."""
-    return all(check_settings({variable: settings.get(variable, "")}).can_relay for variable in _RELAY_VARIABLES)
+    return all(_is_relay_setting(variable, settings.get(variable, "")) for variable in _RELAY_VARIABLES)
+
+
+@cache  # a rollout asks about every node before each turn
+def _is_relay_setting(variable: str, value: str) -> bool:
+    return check_settings({variable: value}).can_relay
 
 
 def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFile:

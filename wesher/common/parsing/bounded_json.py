@@ -17,6 +17,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
+from itertools import islice
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -32,14 +33,27 @@ MAX_NESTING: Final = 16
 # and an attacker could make it take quadratic time.
 _TOKEN: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)|[][{},]', re.DOTALL)
 _DEPTH_CHANGE_BY_BYTE: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
+_ALL_BUT_QUOTES_AND_BRACKETS: Final = bytes(set(range(256)) - set(b'"[]{}'))
+
+_MAX_SHARED_VALUES: Final = 1 << 14  # of each type, which is enough for the largest mesh
+_MAX_SHARED_CHARS: Final = 1024
 
 _MAX_NUMBER: Final = 1 << 64  # above the largest counter
 
 _T = TypeVar("_T")
 
+_shared_kinds: Final[set[type]] = set()
+
 
 class WrongForm(ValueError):
     """The text is valid JSON, but a field is missing or has the wrong type."""
+
+
+def shared(kind: type[_T]) -> type[_T]:
+    """Mark a dataclass whose values recur in many answers, as a member does that every node lists. Equal values are
+    then checked and stored only once."""
+    _shared_kinds.add(kind)
+    return kind
 
 
 def parse_json(text: bytes | bytearray, kind: type[_T]) -> _T:
@@ -58,7 +72,8 @@ def _get_reader(kind: Any) -> Callable[[Any], Any]:
     """Return the function that converts a JSON value to the type `kind`. That function raises KeyError, TypeError or
     ValueError if the value doesn't fit."""
     if is_dataclass(kind):
-        return _make_object_reader(kind)
+        read = _make_object_reader(kind)
+        return _remember_results(read) if kind in _shared_kinds else read
 
     origin = get_origin(kind) or kind  # such as `tuple` for `tuple[int, ...]`
     arguments = get_args(kind)
@@ -84,6 +99,23 @@ def _make_annotated_reader(base: Any, convert: Callable[[Any], Any]) -> Callable
     """Return the reader for `Annotated[base, convert]`. An int is sent as a number, and anything else as a string."""
     json_type = int if base is int else str
     return lambda value: convert(_check_type(value, json_type))
+
+
+def _remember_results(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a reader that has `read` check equal values only once, and remembers a limited number of them."""
+    results: dict[str, Any] = {}
+
+    def read_shared(value: Any) -> Any:
+        text = repr(value)  # which, unlike ==, tells true from 1
+        if text in results:
+            return results[text]
+
+        result = read(value)
+        if len(results) < _MAX_SHARED_VALUES and len(text) <= _MAX_SHARED_CHARS:
+            results[text] = result
+        return result
+
+    return read_shared
 
 
 def _make_optional_reader(kind: Any) -> Callable[[Any], Any]:
@@ -159,12 +191,18 @@ def to_json(value: Any) -> Any:
 def check_limits(text: bytes | bytearray) -> None:
     """Count the tokens and nesting levels of `text`, which need not be valid JSON. Raises ValueError if it has too many
     of either."""
-    depth = 0
-    for count, token in enumerate(_TOKEN.finditer(text), start=1):
-        if count > MAX_TOKENS:
+    if len(text) > MAX_TOKENS:  # a shorter text can't have too many
+        excess_tokens = islice(_TOKEN.finditer(text), MAX_TOKENS, None)
+        if any(excess_tokens):
             raise ValueError(f"more than {MAX_TOKENS} values and brackets")
 
-        first_byte = text[token.start()]
+    # Only the brackets outside of strings matter now, and a loop over all tokens would be slower than the parser. Two
+    # quotes in a row can go too, because that leaves every bracket as much inside or outside a string as it was.
+    unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    outline = unescaped.translate(None, _ALL_BUT_QUOTES_AND_BRACKETS).replace(b'""', b"")
+    depth = 0
+    for token in _TOKEN.finditer(outline):
+        first_byte = outline[token.start()]
         depth += _DEPTH_CHANGE_BY_BYTE.get(first_byte, 0)
         if depth > MAX_NESTING:
             raise ValueError("nested too deeply")

@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
@@ -20,7 +21,7 @@ from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_overlay_net
 from wesher.common.config.settings import Settings
 from wesher.common.firewalls.ingress import Ingress
-from wesher.common.parsing.bounded_json import parse_json, to_json
+from wesher.common.parsing.bounded_json import parse_json, shared, to_json
 from wesher.common.parsing.fields import (
     Address,
     MemberName,
@@ -69,6 +70,11 @@ def _read_method(text: str) -> Method | None:
     return Method(text) if text in tuple(Method) else None
 
 
+@lru_cache(maxsize=1 << 14)  # every node has the same ones
+def _read_statement(text: str) -> SignedStatement:
+    return SignedStatement.from_bytes(read_base64(text))
+
+
 Box = Annotated[bytes, read_base64]
 Expiry = Annotated[int, check_expiry]
 GuestsText = Annotated[str, _check_guests]
@@ -80,7 +86,7 @@ RulesText = Annotated[str, _check_rules]
 TokenText = Annotated[str, make_pattern_validator("[!-~]{1,16384}")]
 Variable = Annotated[str, make_pattern_validator("WESHER_[A-Z_]{1,32}")]
 Values = tuple[tuple[Variable, Text], ...]
-Statement = Annotated[SignedStatement, lambda text: SignedStatement.from_bytes(read_base64(text))]
+Statement = Annotated[SignedStatement, _read_statement]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,6 +127,7 @@ class GetFacts:
     sent_at: int | None = None  # in seconds since 1970
 
 
+@shared
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
     """Another node. `signer` is the owner whose certificate or token it shows."""
@@ -208,6 +215,7 @@ class Retired:
 _NONE_RETIRED: Final = Retired()
 
 
+@shared
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownGuest:
     """A guest that the mesh file has had at some time."""

@@ -153,17 +153,16 @@ def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
     `unsigned`, they would gain that device's access. So the names of logins, guests and approved nodes are left out.
     Access rules ignore case, and so does this comparison.
     """
-    reserved_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
-    for node in nodes:
-        for certificate in Statements(node.statements).certificates:
-            reserved_names.add(certificate.name.lower())
+    go_names = {member.name.raw for member in chain_members(nodes) if member.is_go}
+    go_names.discard("all")  # which would mean every node
+    if not go_names:
+        return set()
 
-    go_names = set()
-    for member in chain_members(nodes):
-        name = member.name.raw
-        if member.is_go and name.lower() not in reserved_names and name != "all":  # "all" would mean every node
-            go_names.add(name)
-    return go_names
+    reserved_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
+    for statements in {frozenset(node.statements) for node in nodes}:  # most nodes have the same
+        for certificate in Statements(statements).certificates:
+            reserved_names.add(certificate.name.lower())
+    return {name for name in go_names if name.lower() not in reserved_names}
 
 
 def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> str:

@@ -152,7 +152,7 @@ class Enrolment:
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
 
         # Approve the hosts, write their logins to the file, and wait until their tunnels work.
-        signing.nodes = {**mesh_nodes, **census.list_running(facts)}
+        signing.update_nodes({**mesh_nodes, **census.list_running(facts)})
         addresses = self._queue_approvals(signing, new_addresses)
         signed = signing.sign(reach=reach_to_show_at_signing, yes=self.choices.yes)
         self.project.edit(write_logins({name: session.hosts[name].login for name in self.hosts}))

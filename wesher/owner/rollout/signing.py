@@ -18,7 +18,7 @@ from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.statements import Certificate, Statements, Token, read_statement
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Deliver, Done, Running
+from wesher.common.rpc.protocol import Deliver, Done, Member, Running
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
@@ -70,6 +70,7 @@ class Signing:
     decisions: list[Decision] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     _reused_approvals: list[SignedStatement] = field(default_factory=list)  # signed before, but a node may lack them
+    _witnesses: dict[Member, str] = field(default_factory=dict)  # filled on demand, by `_list_witnesses`
 
     @classmethod
     def open(cls, key: OwnerKey, inventory: Inventory, nodes: Mapping[str, Running]) -> Signing:
@@ -93,6 +94,18 @@ class Signing:
 
         ledger = Ledger(net, key.read_public().key, Statements(pooled), record)
         return cls(key, inventory, nodes, ledger)
+
+    def update_nodes(self, nodes: Mapping[str, Running]) -> None:
+        """Go by these answers from now on."""
+        self.nodes = nodes
+        self._witnesses = {}
+
+    def _list_witnesses(self) -> Mapping[Member, str]:
+        """Return each distinct entry of the nodes' member lists, with the name of a node that has it."""
+        if not self._witnesses:
+            for name, node in self.nodes.items():
+                self._witnesses.update(dict.fromkeys(node.members, name))
+        return self._witnesses
 
     def check_is_obeyed(self, nodes: Iterable[Running]) -> None:
         """Check that signing would have an effect. Raises CommandError unless one of `nodes` has us as an owner."""
@@ -179,12 +192,11 @@ class Signing:
         A member that a token has admitted doesn't count, because it moves out of the way.
         """
         claims = {}
-        for witness, node in self.nodes.items():
-            for member in node.members:
-                if member.name.raw == name or member.state == "revoked" or member.token:
-                    continue
-                if member.address:
-                    claims[member.address] = f"{witness} says that {member.name} has it"
+        for member, witness in self._list_witnesses().items():
+            if member.name.raw == name or member.state == "revoked" or member.token:
+                continue
+            if member.address:
+                claims[member.address] = f"{witness} says that {member.name} has it"
         return claims
 
     def approve(
@@ -208,7 +220,7 @@ class Signing:
         """
         key = encode_key(public_key)
         self.ledger.check_keys(name, public_key, gossip_key)
-        for member in chain_members(self.nodes.values()):  # the ledger doesn't know the nodes that tokens have admitted
+        for member in self._list_witnesses():  # the ledger doesn't know the nodes that tokens have admitted
             is_admitted_by_token = member.token and member.state != "revoked"
             if is_admitted_by_token and member.public_key == public_key and member.name.raw != name:
                 raise KeyInUse(name, member.name)

@@ -12,9 +12,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.cli import status_answers
+from tests.unit.steps import counting_steps
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.client import _MAX_ANSWER_BYTES
-from wesher.common.parsing.bounded_json import MAX_NESTING, MAX_TOKENS, WrongForm, check_limits, parse_json, to_json
+from wesher.common.parsing.bounded_json import (
+    MAX_NESTING,
+    MAX_TOKENS,
+    WrongForm,
+    check_limits,
+    parse_json,
+    shared,
+    to_json,
+)
 
 values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.text('"\\[]{},:'),
@@ -65,6 +74,21 @@ def test_the_depth_of_nesting_is_limited(left, right):
         check_limits(left * (MAX_NESTING + 1) + b"1" + right * (MAX_NESTING + 1))
 
 
+@given(st.lists(st.text('"\\[]{}n\n'), min_size=MAX_NESTING + 1, max_size=MAX_NESTING + 1))
+def test_no_string_hides_a_level_or_adds_one(strings):
+    levels = [f"[{json.dumps(string)},".encode() for string in strings]
+    check_limits(b"".join(levels[1:]))
+    with pytest.raises(ValueError, match=r"^nested too deeply$"):
+        check_limits(b"".join(levels))
+
+
+def test_checking_the_limits_takes_no_step_for_each_value():
+    text = json.dumps({f"key{number}": "value" for number in range(1000)}).encode()
+    with counting_steps() as steps:
+        check_limits(text)
+    assert steps.count < 100
+
+
 @pytest.mark.parametrize("text", [b"", b"nope", b'"', b'"\\', b'"' + b'\\"' * 1_000_000, b"]]]", b"{", b"1 2"])
 def test_invalid_json_is_an_error(text):
     """A string without an end takes no longer than any other text."""
@@ -93,6 +117,25 @@ class Example:
 
 
 GOOD = {"number": 1, "real": 2, "word": "a", "upper": "x", "unknown": {}}
+
+
+@shared
+@dataclass(frozen=True)
+class Recurring:
+    number: int
+
+
+def test_a_recurring_value_is_stored_once_and_lets_no_other_pass_for_it():
+    first, second = parse_json(b'[{"number": 1}, {"number": 1}]', tuple[Recurring, ...])
+    assert first is second
+    for text in (b'{"number": true}', b'{"number": 1.0}', b'{"number": "1"}'):
+        with pytest.raises(WrongForm):
+            parse_json(text, Recurring)
+
+
+def test_a_sender_cannot_have_large_values_remembered():
+    text = json.dumps({"number": 2, "unknown": "x" * 2000}).encode()
+    assert parse_json(text, Recurring) is not parse_json(text, Recurring)
 
 
 def test_each_field_is_read_by_its_type():
