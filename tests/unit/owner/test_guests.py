@@ -109,6 +109,13 @@ def test_a_guest_gets_the_rights_of_its_own_name_and_no_others(team: Team) -> No
     assert [(one["name"], one["file"]) for one in guests] == [("anna-mac", "matches"), ("bob-mac", "matches")]
 
 
+def test_adding_a_guest_reads_an_unaffected_node_only_once(team: Team) -> None:
+    team.add("bob-mac")
+    team.db1.received.clear()
+    team.add("bob-phone")
+    assert sum(b"GetFacts" in request for request in team.db1.received) == 1
+
+
 @pytest.mark.parametrize("rule", ["anna-mac:445", "anna-mac:192.168.7.50:445"])
 @pytest.mark.parametrize("is_routed", [True, False])
 def test_a_plan_opens_a_subnet_to_a_guest_only_if_its_node_routes_there(team: Team, rule: str, is_routed: bool) -> None:

@@ -107,9 +107,8 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
     with project.open_session() as session:
         session.log_in(list_logins(before.inventory))
         revoked_guests = project.list_revoked_guests(before.inventory)
-        fleet = Fleet(
-            file=before, now=clock.wall(), facts=session.survey(), own=OwnRecords(revoked_guests=revoked_guests)
-        )
+        facts = session.survey(with_statements=True)
+        fleet = Fleet(file=before, now=clock.wall(), facts=facts, own=OwnRecords(revoked_guests=revoked_guests))
         session.require([hub], "nothing was changed")
         if any(name.lower() == new.name for name in fleet.seen):
             raise CommandError(f"the mesh has a node called {new.name}; choose another name")
@@ -136,7 +135,7 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         if new.is_file_only:
             addition.write(fleet, yes=yes)
         else:
-            addition.apply(before, yes=yes)
+            addition.apply(fleet, yes=yes)
 
 
 def _draft_file_with_guest(project: Project, fleet: Fleet, new: NewGuest, public_key: bytes, hub: Host) -> MeshFile:
@@ -201,12 +200,12 @@ class _Addition:
     def _guest_net(self) -> GuestNet:
         return self.file.inventory.guest_nets[self.hub]
 
-    def apply(self, before: MeshFile, *, yes: bool) -> None:
+    def apply(self, fleet: Fleet, *, yes: bool) -> None:
         """Add the guest to the nodes, and then to the file, and hand out its configuration.
 
         Raises CommandError if the user declines or a node fails, or ProblemFound if the endpoint is dead.
         """
-        rollout = Rollout.prepare_edit(self.project, self.session, before, self.file)
+        rollout = Rollout.prepare_edit(self.project, self.session, fleet.file, self.file, known_facts=fleet.facts)
         nodes_losing_filtering = rollout.confirm(may_open=self.new.may_open, yes=yes)
         with noting(f"{self.new.name} is not in {self.project.path} yet. Run the same command again."):
             rollout.carry_out(nodes_losing_filtering)

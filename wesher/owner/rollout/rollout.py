@@ -71,9 +71,17 @@ class Rollout:
         self.facts: Mapping[str, Facts] = plan.fleet.facts
 
     @classmethod
-    def prepare(cls, project: Project, session: Session, file: MeshFile, selection: Selection, scope: Scope) -> Rollout:
+    def prepare(
+        cls,
+        project: Project,
+        session: Session,
+        file: MeshFile,
+        selection: Selection,
+        scope: Scope,
+        known_facts: Mapping[str, Facts] | None = None,
+    ) -> Rollout:
         """Log in, and return a rollout with the plan for the selected nodes. One that we can't log in to is left out,
-        with a warning.
+        with a warning. `known_facts` are as for `make_plan`.
 
         Raises CommandError if an assertion in the file matches no node, or if a command that edits some guests would
         also cut off another.
@@ -89,7 +97,7 @@ class Rollout:
         if missed := [name for name in selection.chosen if name not in reached]:
             terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
 
-        plan = make_plan(project, session, file, selection, reached, scope)
+        plan = make_plan(project, session, file, selection, reached, scope, known_facts=known_facts)
         rollout = cls(session, selection, plan, GuestKeys(session, KeyCopies.find(project.key, file.inventory)))
         # `make_plan` has had each node review its change, and has added those that object to `session.failures`.
         if failed := [name for name in reached if name in session.failures]:
@@ -115,6 +123,7 @@ class Rollout:
         new: MeshFile,
         cut_off: Sequence[str] = (),
         outdated: Mapping[str, Collection[str]] = {},
+        known_facts: Mapping[str, Facts] | None = None,
     ) -> Rollout:
         """Return a rollout for an edit that a command such as `guest add` makes, from the `old` file to the `new` one.
         It only covers the nodes whose settings or guests the edit changes.
@@ -139,7 +148,7 @@ class Rollout:
         # If adding a guest fails, the rollout just stops. If removing one fails, it must still take access away.
         is_addition = any(name not in old_guests for name in new_guests)
         scope = Scope(cut_off=cut_off, edited_guests=edited_guests, may_fall_back=not is_addition)
-        return cls.prepare(project, session, new, selection, scope)
+        return cls.prepare(project, session, new, selection, scope, known_facts)
 
     def confirm(self, may_open: Collection[str], *, yes: bool, is_agreed: bool = False) -> list[str]:
         """Show the plan, and have the user confirm it. Return the nodes whose filtering the plan turns off.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -32,6 +32,7 @@ def make_plan(
     scope: Scope,
     *,
     only_reads: bool = False,
+    known_facts: Mapping[str, protocol.Facts] | None = None,
 ) -> Plan:
     """Return the plan for the `chosen` nodes, to which the session has logged in, once each has reviewed its part, and
     show the plan's warnings.
@@ -39,11 +40,14 @@ def make_plan(
     The `selection` says which nodes and members to survey, and the `scope` holds the command's other requests.
 
     A node that objects is set aside in the session. With `only_reads`, the nodes give shorter answers, which suffice to
-    show the plan but not to carry it out. Raises CommandError if an assertion in the file matches no node.
+    show the plan but not to carry it out. A caller that has just surveyed all hosts, with their statements, passes the
+    `known_facts`. Raises CommandError if an assertion in the file matches no node.
     """
     # If the mesh has guests, ask all nodes and not just the selected ones, since any may know of a guest's revocation.
     asked = list(session.hosts if file.inventory.guest_nets else selection.logins)
-    if only_reads:
+    if known_facts is not None:
+        facts = dict(known_facts)
+    elif only_reads:
         facts = read_all_facts(session, file.inventory, asked)
     else:
         facts = session.survey(asked, with_statements=True)
