@@ -15,6 +15,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import redirect_stdout
+from dataclasses import replace
 from hashlib import sha256
 from ipaddress import ip_network
 from pathlib import Path
@@ -36,7 +37,8 @@ from wesher.owner.remote.ssh import Host, Root
 
 COSTS_S: Final = {"login": 0.6, "Apply": 6.0, "ServeGuests": 1.0}
 OTHER_COST_S: Final = 0.55
-"""Assumptions, for a round trip of 50 ms. Apply includes the node's restart and trial."""
+"""Assumptions, for a round trip of 50 ms. Apply includes the node's restart and trial. One that is made in place
+costs as much as any other request."""
 
 NET: Final = ip_network("10.70.0.0/16")
 GUEST_NET: Final = ip_network("10.63.0.0/21")
@@ -125,8 +127,13 @@ class Fleet:
             return Outcome(0, "".join(lines).encode(), "")
 
         request = protocol.decode(data, *_REQUESTS)
-        self.now_s += COSTS_S.get(type(request).__name__, OTHER_COST_S)
-        return Outcome(0, protocol.encode(self._answer(name, request)), "")
+        is_in_place = not getattr(request, "may_restart", True)
+        self.now_s += OTHER_COST_S if is_in_place else COSTS_S.get(type(request).__name__, OTHER_COST_S)
+
+        answer = self._answer(name, request)
+        if hasattr(answer, "method"):  # a plan, in a release that knows them. Only rules and guests ever change here.
+            answer = replace(answer, method="in-place")
+        return Outcome(0, protocol.encode(answer), "")
 
     def _answer(self, name: str, request: object) -> object:
         settings = self._settings[name]

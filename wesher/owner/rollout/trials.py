@@ -16,7 +16,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.plan import Plan
 from wesher.owner.changes.steps import configure_node
-from wesher.owner.changes.turns import choose_turn, list_redundant_groups
+from wesher.owner.changes.turns import TURN_SIZES, choose_turn, list_redundant_groups
 from wesher.owner.fleet.guests import drop_guest_nets
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, Unreachable
@@ -113,8 +113,12 @@ class Trials:
             request = configure_node(self.plan, host.name, may_open=host.name in self.may_open)
             return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
+        # A lasting `wesher rpc` has its file descriptors already. Other hosts need more while they work.
+        are_all_lasting = all(self.session.hosts[name].keeps_rpc for name in names)
+        limit = len(names) if are_all_lasting else max(TURN_SIZES)
+
         with terminal.noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
-            for name, done in self.session.each(activity, change, names).items():
+            for name, done in self.session.each(activity, change, names, limit).items():
                 self.applied.append(name)
                 terminal.quote(name, done.warnings)
 
