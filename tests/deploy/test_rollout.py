@@ -74,7 +74,7 @@ def keeping_connections(servers: Sequence[Machine]) -> Iterator[None]:
 
 def test_a_closed_lid_neither_stops_a_rollout_to_20_nodes_nor_costs_them_a_packet(site: Site) -> None:
     servers = [site.servers[name] for name in SERVERS]
-    site.laptop.run_ok("sed", "-i", f"s/:{PORT}/&+9090/", "/root/mesh.toml")
+    site.laptop.run_ok("sed", "-i", f's/:{PORT}"]/:{PORT}+9090"]\\nmax-peers = 900/', "/root/mesh.toml")
 
     with keeping_connections(servers), site.losing_no_packet(*SERVERS), ThreadPoolExecutor() as pool:
         rollout = pool.submit(run_owner, site, "apply --yes")

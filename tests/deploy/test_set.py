@@ -221,7 +221,7 @@ def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mes
         explained = mesh.laptop.run("wesher", "why", "server:22").out
         assert "the access rules of server do not allow laptop to reach port 22" in explained
         (fix,) = re.findall(r"`sudo (wesher set allow\+=laptop:22)`", explained)
-        assert mesh.server.run_ok(*fix.split()).endswith(DONE)
+        assert mesh.server.run_ok(*fix.split()).endswith("nothing was restarted\n")
         assert "allow=other,laptop:22" in mesh.server.run_ok("wesher", "set").split()
     assert_applied(set_over_ssh(mesh, "allow="))
     assert "wesher-wgoverlay" not in mesh.server.run_ok("nft", "list", "tables")
@@ -240,7 +240,7 @@ def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an
             f"systemctl restart {HELPER}",
             f"systemctl kill --signal=KILL {HELPER}",
             f"systemctl kill --signal=USR2 {HELPER}",  # as when the hosts file has been replaced
-            "wesher set allow=laptop:5432+80,other",
+            "wesher set allow=laptop:5432+80,other keepalive=20",  # the rules alone would change in place
             "! wesher set wireguard=kernel",  # the helper fails to start, until the setting is taken back
             f"sh {RUN.locate(LATER)}",
             f"sh {RUN.locate(NOW)}",
@@ -250,7 +250,7 @@ def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an
             until(partial(is_healthy_after, server, previous), 30, command)
     server.run_ok("sh", "-ec", "systemctl is-active reload; systemctl stop reload")
     assert tally.arrived == {5432: tally.sent}
-    assert server.run_ok("wesher", "set", "allow=").endswith(DONE)
+    assert server.run_ok("wesher", "set", "allow=", "keepalive=").endswith(DONE)
 
 
 @pytest.mark.parametrize("way", UNEXPECTED_ENDS)

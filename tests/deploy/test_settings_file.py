@@ -88,7 +88,8 @@ def test_a_mistake_is_named_and_the_last_good_rules_stay_in_force(fresh: Machine
         fresh.run_ok("systemctl", "restart", HELPER, AGENT)
         assert_has_last_good_settings(fresh)
 
-    assert "restarted" in fresh.run_ok("wesher", "set", "allow=web*:443"), "it replaces an invalid value"
+    fresh.run_ok("wesher", "set", "allow=web*:443")
+    assert "@ports_443" in list_rules(fresh), "it replaces an invalid value"
     edit(fresh, MISTAKES[0])
     fresh.run_ok("systemctl", "restart", AGENT)
     assert "@ports_443" in list_rules(fresh)
