@@ -40,6 +40,7 @@ from wesher.owner.rollout.guests import Hubs, finish_exits, record_guests, send_
 from wesher.owner.rollout.opening import confirm_opening, confirm_opening_to_guests
 from wesher.owner.rollout.trials import Trials
 from wesher.owner.survey.review import make_plan
+from wesher.owner.survey.survey import read_all_facts
 from wesher.owner.views import plan as plan_view
 from wesher.owner.views.effects import describe_changes
 from wesher.owner.views.members import describe_members, require_in_force
@@ -216,7 +217,7 @@ class Rollout:
         finish_exits(session, plan.exits)
 
         # Last, read the changed nodes again, to check that the hubs and exits really match the file.
-        self.facts = {**self.facts, **session.survey(plan.changing, with_statements=True)}
+        self.facts = {**self.facts, **read_all_facts(session, plan.file.inventory, plan.changing)}
         hubs.require_done(self.facts)
         session.require(plan.exits, "the exits could not be checked")
         for hub, change in plan.exits.items():

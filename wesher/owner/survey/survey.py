@@ -35,7 +35,7 @@ _MAX_LISTED_MEMBERS: Final = 4096
 
 
 def read_all_facts(session: Session, inventory: Inventory, names: Collection[str]) -> dict[str, Facts]:
-    """Return the facts of these nodes, for a command that only reads. Those that fail are set aside.
+    """Return the facts of these nodes, to show or check them, but not to plan a change. Those that fail are set aside.
 
     Each node knows every member, so their full answers would grow with the square of the mesh. So only the *witnesses*,
     which are the hubs and a few other nodes, list all members. The rest give a brief answer, which lists the members
