@@ -58,7 +58,9 @@ def is_closed(connection: socket.socket) -> bool:
 
 
 def assert_nobody_has_failed(daemon: Daemon, since: int) -> None:
-    assert "failed" not in daemon.stderr_text()[since:]
+    lines = daemon.stderr_text()[since:]
+    assert "stopped answering" not in lines
+    assert "failed" not in lines
 
 
 @with_and_without_owner

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -17,7 +19,9 @@ from tests.e2e.fake_members import let_in
 from tests.e2e.refusals import occupy
 from tests.lab import Lab, Node, until
 from tests.lab.layouts import Layout
-from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, overlay_addresses, start, status
+from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, await_mesh, overlay_addresses, start, status
+from tests.lab.split_layout import start_agent, start_split
+from wesher.agent.events import RESTART_S
 
 ROOT: Final = Path(__file__).parent.parent.parent
 GRAFANA: Final = ROOT / "dist" / "grafana"
@@ -156,6 +160,51 @@ def test_each_query_of_the_dashboard_and_of_the_alerts_finds_its_series(make_lab
     first.run("bash", "-c", "echo plaintext >/dev/udp/127.0.0.1/7946")
 
     check_queries_and_alerts(first)
+
+
+@pytest.mark.root
+@pytest.mark.nightly
+@needs_prometheus
+def test_a_restart_leaves_no_warning_and_no_alert_unless_the_node_stays_away(make_lab: Callable[[int], Lab]) -> None:
+    """First the agent alone restarts, as in an upgrade, and then all of wesher, as in a reboot."""
+    first, second = make_lab(2).nodes
+    options = "--metrics", "overlay:17946", "--join", first.address
+    daemon = start(first, "--metrics", "overlay:17946")
+    split = start_split(second, *options)
+    await_mesh([first, second])
+    run_prometheus(first)
+    until(lambda: list_targets(first) == {first.name: "up", second.name: "up"}, 30, "both are scraped")
+
+    def list_alerts(*states: str) -> set[str]:
+        return {rule["name"] for rule in read_rules(first) if rule["state"] in states}
+
+    def await_absence() -> None:
+        until(lambda: "WesherMemberFailed" in list_alerts("pending"), 20, "Prometheus sees that it is gone", 1)
+        assert not list_alerts("firing")
+
+    def await_return() -> None:
+        until(lambda: not list_alerts("pending", "firing"), 20, "no alert is on its way", 1)
+
+    split.agent.signal(signal.SIGTERM)
+    split.agent.wait(10)
+    await_absence()
+    split.agent = start_agent(second, *options)
+    await_return()
+
+    split.signal(signal.SIGTERM)
+    split.wait(10)
+    await_absence()
+    split = start_split(second, *options)
+    await_return()
+
+    time.sleep(RESTART_S)
+    assert f"node '{second.name}' stopped answering" in daemon.stderr_text()
+    assert " WARN" not in daemon.stderr_text()
+
+    split.kill()
+    warning = re.compile(rf" WARN\w* agent: node '{second.name}' failed")
+    until(lambda: warning.search(daemon.stderr_text()), RESTART_S + 10, "the log warns of it", 1)
+    await_absence()
 
 
 @pytest.mark.root

@@ -143,7 +143,7 @@ def test_a_flood_that_saturates_a_relay_gets_nobody_declared_failed(make_lab: Ca
     overflows = count_overflows(relay)
     print(f"dropped by the kernel: {overflows}")
     assert overflows[-1] > 0, "the agent couldn't read the flood"
-    assert [line for one in running for line in re.findall(r"node '.*' failed.*", one.stderr_text())] == []
+    assert [line for one in running for line in re.findall(r".* stopped answering.*", one.stderr_text())] == []
     assert overflows[0] == 0, "gossip has lost nothing"
 
 

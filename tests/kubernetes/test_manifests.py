@@ -51,7 +51,7 @@ def test_the_stateful_set_forms_a_mesh_that_survives_crashes_scaling_and_an_upda
 
     busy = "for n in 1 2 3 4; do timeout 40 sha256sum /dev/zero & done; wait"
     cluster.kubectl(f"exec wesher-0 -c app -- sh -c '{busy}'")
-    assert re.findall(r"node 'wesher-0' (joined|failed)", db1.daemons[-1].stderr_text()) == ["joined"]
+    assert re.findall(r"node 'wesher-0' (joined|stopped answering)", db1.daemons[-1].stderr_text()) == ["joined"]
     assert {*cluster.kubectl("get pods -o jsonpath={..restartCount}").split()} == {"0"}
 
     for container, signal in (("app", "KILL"), ("agent", "KILL"), ("helper", "KILL"), ("helper", "USR2")):

@@ -4,6 +4,9 @@ The history holds the last hour's changes of members, cluster keys, gateways and
 a problem, so the current problems are compared with the previous ones after every push/pull and whenever a reader
 polls. An agent without readers needs no timer for that.
 
+A restart looks like a failure to the other nodes, and a reboot like a leave. So neither is a warning in the log until
+the member has stayed away for longer than those take. The history and `wesher status` show the change at once.
+
 The log is rate-limited, because a thousand members may join at once, and a hostile one can provoke warnings forever.
 `wesher status` still names every refused member.
 """
@@ -15,11 +18,13 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from typing import Final
 
-from wesher.agent.swim.event import Event, MemberForgotten, MemberGone, MemberJoined
+from wesher.agent.swim.event import Event, MemberEvicted, MemberForgotten, MemberGone, MemberJoined
 from wesher.agent.swim.member import Member
 from wesher.common.host.clock import EPOCH_2020, monotonic, seconds_since_2020
+from wesher.common.metadata.node import is_hidden, is_transient
 from wesher.common.wire.messages import NodeState
 from wesher.common.wording.faults import Fault
 
@@ -37,17 +42,17 @@ MAX_LINES_PER_MINUTE: Final = 10
 MAX_REMEMBERED_FAILURES: Final = 4096
 """Failed members are remembered in order to tell a return from a first join."""
 
+RESTART_S: Final = 60.0
+"""How long a member that has stopped answering may take to return. An agent restarts without a word to the others."""
+
+REBOOT_S: Final = 300.0
+"""The same for a member that has left, as it does when its host shuts down. The alert WesherDown waits as long."""
+
 _SUMMARY_INTERVAL_S: Final = 60.0
 
-_LEVELS: Final = {
-    "joined": logging.INFO,
-    "returned": logging.INFO,
-    "left": logging.INFO,
-    "failed": logging.WARNING,
-    "forgotten": logging.INFO,
-    "approved": logging.INFO,
-    "revoked": logging.WARNING,
-}
+_SILENT: Final = "stopped answering"
+_STILL_DOWN: Final = "stayed away after shutting down"
+_WARNINGS: Final = ("failed", _STILL_DOWN, "revoked")
 
 log = logging.getLogger("agent")
 
@@ -161,7 +166,9 @@ class MemberLog:
     def __init__(self, history: EventHistory) -> None:
         self.history = history
         self._failed_names: set[str] = set()  # the members whose last event was "failed"
-        self._counts_this_minute: Counter[str] = Counter()  # of events, by kind
+        self._counts_this_minute: Counter[str] = Counter()  # of lines, by what they say
+        self._held_warnings: dict[str, asyncio.TimerHandle] = {}  # by the name of the missing member
+        self._public_left_at = -inf  # when a public member last left
 
     def on_event(self, event: Event) -> None:
         match event:
@@ -171,13 +178,19 @@ class MemberLog:
             case MemberGone(member):
                 kind = "left" if member.state is NodeState.LEFT else "failed"
                 self.report(kind, member.name, member)
+                self._warn_unless_back(member)
+            case MemberEvicted(member):
+                self._cancel_warning(member.name)
             case MemberForgotten(name):
                 self.report("forgotten", name)
 
     def report(self, kind: str, name: str, member: Member | None = None) -> None:
-        """Add an event about the member `name` to the history and the rate-limited log. `kind` is a key of _LEVELS."""
+        """Add an event about the member `name` to the history and the rate-limited log. `kind` is joined, returned,
+        left, failed, forgotten, approved or revoked."""
         address = None if member is None else str(member.endpoint.ip)
         self.history.add(kind, member=name, address=address)
+        if kind != "approved":  # that says nothing about whether it is there
+            self._cancel_warning(name)
 
         # Remember whether the member has failed, so that `on_event` can report its next join as "returned".
         self._failed_names.discard(name)
@@ -186,17 +199,54 @@ class MemberLog:
                 self._failed_names.clear()
             self._failed_names.add(name)
 
-        if not self._counts_this_minute:  # this event begins a new minute
+        self._log(name, _SILENT if kind == "failed" else kind, address)
+
+    def _warn_unless_back(self, member: Member) -> None:
+        """Schedule the warning about a member that has just failed or left. A later report of it cancels that."""
+        is_behind_nat = is_hidden(member.endpoint.ip, member.meta)
+        if member.state is NodeState.LEFT:
+            if not is_behind_nat:
+                self._public_left_at = monotonic()
+            if is_transient(member.meta):
+                return  # such members aren't expected back
+            what = _STILL_DOWN
+            delay_s = REBOOT_S
+        else:
+            what = "failed"
+            delay_s = RESTART_S
+            if is_behind_nat:  # the only way to it may be a relay that is rebooting
+                delay_s += max(0.0, self._public_left_at + REBOOT_S - monotonic())
+
+        def warn() -> None:
+            self._cancel_warning(member.name)
+            self._log(member.name, what, str(member.endpoint.ip))
+
+        if len(self._held_warnings) < MAX_REMEMBERED_FAILURES:
+            self._held_warnings[member.name] = asyncio.get_running_loop().call_later(delay_s, warn)
+        else:
+            warn()
+
+    def _cancel_warning(self, name: str) -> None:
+        timer = self._held_warnings.pop(name, None)
+        if timer is not None:
+            timer.cancel()
+
+    def _log(self, name: str, what: str, address: str | None) -> None:
+        if not self._counts_this_minute:  # this line begins a new minute
             asyncio.get_running_loop().call_later(_SUMMARY_INTERVAL_S, self._log_suppressed_and_reset)
-        self._counts_this_minute[kind] += 1
-        if self._counts_this_minute[kind] <= MAX_LINES_PER_MINUTE:
+        self._counts_this_minute[what] += 1
+        if self._counts_this_minute[what] <= MAX_LINES_PER_MINUTE:
             where = f" at {address}" if address else ""
-            log.log(_LEVELS[kind], "node %s %s%s", ascii(name), kind, where)
+            log.log(_choose_level(what), "node %s %s%s", ascii(name), what, where)
 
     def _log_suppressed_and_reset(self) -> None:
         counts = self._counts_this_minute
         self._counts_this_minute = Counter()
-        for kind, count in counts.items():
+        for what, count in counts.items():
             if count > MAX_LINES_PER_MINUTE:
                 suppressed = count - MAX_LINES_PER_MINUTE
-                log.log(_LEVELS[kind], "%d more nodes %s; see wesher members", suppressed, kind)
+                log.log(_choose_level(what), "%d more nodes %s; see wesher members", suppressed, what)
+
+
+def _choose_level(what: str) -> int:
+    return logging.WARNING if what in _WARNINGS else logging.INFO

@@ -90,7 +90,8 @@ class Program:
     def notices_failure(self, node: Node, name: str) -> bool:
         """Return whether the daemon of `node` considers a member failed. Ours keeps the member's name for a while."""
         if not self.is_go:
-            return f" {name!a} failed" in node.daemons[-1].stderr_text()
+            log = node.daemons[-1].stderr_text()
+            return f" {name!a} stopped answering" in log or f" {name!a} failed" in log  # the reference may be older
         return name not in managed_names(node)
 
 

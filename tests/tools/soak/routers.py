@@ -29,7 +29,7 @@ PATIENCE_S: Final = 120.0
 """Seconds in which all members outside must reach those behind a router that has moved."""
 
 SUSPICION: Final = re.compile(r"node '\S+' does not answer")
-LOSS: Final = re.compile(r"node '\S+' (failed|left|returned|forgotten)")
+LOSS: Final = re.compile(r"node '\S+' (stopped answering|left|returned|forgotten)")
 
 
 def main() -> int:

@@ -40,16 +40,17 @@ def end_minute_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_each_change_of_a_member_is_one_line_and_one_event(caplog: pytest.LogCaptureFixture) -> None:
-    """Only the failure is a warning. A member that has left or was forgotten joins again as a new one."""
+    """None is a warning yet (tests/sim/test_planned_restarts.py). A member that has left or was forgotten joins
+    again as a new one."""
     history, at = EventHistory(list), str(member("a").endpoint.ip)
     forgotten = MemberForgotten("a")
     assert log_events(caplog, history, THERE, FAILED, THERE, LEFT, THERE, FAILED, forgotten, THERE) == [
         ("INFO", f"node 'a' joined at {at}"),
-        ("WARNING", f"node 'a' failed at {at}"),
+        ("INFO", f"node 'a' stopped answering at {at}"),
         ("INFO", f"node 'a' returned at {at}"),
         ("INFO", f"node 'a' left at {at}"),
         ("INFO", f"node 'a' joined at {at}"),
-        ("WARNING", f"node 'a' failed at {at}"),
+        ("INFO", f"node 'a' stopped answering at {at}"),
         ("INFO", "node 'a' forgotten"),
         ("INFO", f"node 'a' joined at {at}"),
     ]
@@ -66,7 +67,7 @@ def test_only_a_few_of_a_thousand_joins_are_logged(caplog: pytest.LogCaptureFixt
     crowd = [MemberJoined(member(f"n{number}")) for number in range(1000)]
     lines = log_events(caplog, history, *crowd, FAILED)
     assert len(lines) == MAX_LINES_PER_MINUTE + 2
-    assert lines[-2][1].startswith("node 'a' failed")
+    assert lines[-2][1].startswith("node 'a' stopped answering")
     assert lines[-1] == ("INFO", f"{1000 - MAX_LINES_PER_MINUTE} more nodes joined; see wesher members")
     assert len(list(history.refresh_and_read(new=False))) == 1001
 
@@ -81,3 +82,4 @@ def test_the_number_of_remembered_failures_is_limited(caplog: pytest.LogCaptureF
 
     asyncio.run(run())
     assert len(log._failed_names) <= MAX_REMEMBERED_FAILURES
+    assert len(log._held_warnings) <= MAX_REMEMBERED_FAILURES
