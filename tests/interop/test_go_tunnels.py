@@ -11,6 +11,7 @@ import pytest
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import DEVICE_FILE, device, give_tunnels, overlay
 from tests.lab import Lab, Node, Pinging, Router, make_public, until
+from tests.lab.dozing import await_dozing
 from tests.lab.homes import DIRECT_WITHIN_S, keep_pinging
 from tests.lab.mesh import INTERFACE, public_key, read_counter, start, status
 
@@ -145,3 +146,27 @@ def test_a_node_that_joins_through_a_go_node_knows_by_then_that_it_is_hidden(
     start(laptop, "--join", theirs.address)
 
     assert go.await_event("join", name=laptop.name)["addr"] == overlay(laptop.name)
+
+
+@pytest.mark.nightly
+def test_a_node_that_dozes_keeps_its_tunnel_to_a_go_node_and_gives_it_no_cause_to_complain(
+    make_lab: Callable[[int], Lab], peers: GoPeers
+) -> None:
+    """The Go node would log an error for each heartbeat, and suspect a member that ignores its pings."""
+    public, laptop, theirs = (lab := make_lab(3)).nodes
+    make_public(public)
+    make_public(theirs)
+    Router(lab, [laptop])
+    start(public)
+    daemon = start(laptop, "--join", public.address)
+    until(lambda: status(laptop)["node"]["hidden"] and laptop.ping(public.name), 10, "the laptop is in the mesh")
+    peers.allow(UNREACHABLE_IN_TUNNEL)
+    meta = give_tunnels(theirs, laptop)
+    go = peers.start(theirs.name, theirs.address, node=theirs, meta=meta, join=[public.address])
+    until(lambda: laptop.ping(theirs.name), 10, "the tunnel works")
+
+    await_dozing(laptop)
+    assert theirs.ping(overlay(laptop.name))
+
+    go.leave()
+    until(lambda: f"node '{theirs.name}' left" in daemon.stderr_text(), 10, "the laptop hears the news")

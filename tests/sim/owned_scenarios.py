@@ -10,6 +10,7 @@ from tests.sim import scenarios
 from tests.sim.cluster import Cluster
 from tests.sim.machine import SimulatedMachine
 from tests.sim.scenarios import GREETING, PROBE, RETRY, SPREAD, STREAM, SUSPICION, SYNC, join_wait
+from tests.sim.world.dozing import a_thief_finds_them_dozing, owned_dozing_day
 from tests.sim.world.owned import owned_second_day
 from tests.sim.world.thief import a_thief_lies
 from wesher.agent.discovery.join import KNOCK_INTERVAL_S
@@ -183,5 +184,12 @@ def _has_tunnels(machine: SimulatedMachine) -> bool:
 
 SCENARIOS: Final = {
     scenario.__name__: scenario
-    for scenario in (any_fault_with_an_owner, members_are_signed_and_evicted, owned_second_day, a_thief_lies)
+    for scenario in (
+        any_fault_with_an_owner,
+        members_are_signed_and_evicted,
+        owned_second_day,
+        owned_dozing_day,
+        a_thief_lies,
+        a_thief_finds_them_dozing,
+    )
 }

@@ -29,6 +29,7 @@ from tests.sim.helper import SLOWEST
 from tests.sim.hostile_member import MAX_FAKES, Attacker
 from tests.sim.machine import SimulatedMachine
 from tests.sim.underlay import TODAY
+from tests.sim.world.dozing import dozing_day
 from tests.sim.world.second_day import second_day
 from tests.sim.world.slow import slow_second_day
 from wesher.agent.keys.rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
@@ -87,6 +88,7 @@ def scenario(run: Callable[[Cluster], None]) -> Callable[[Cluster], None]:
 
 scenario(second_day)
 scenario(slow_second_day)
+scenario(dozing_day)
 
 
 # --- actions of an operator

@@ -14,7 +14,7 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.meter import SETTLE_S, measure, start_idle_mesh
 from tests.sim.world.second_day import OFFICE, UNTIL_IDLE_S, World
 from tests.sim.world.traffic import Traffic
-from wesher.agent.swim.probing.idleness import IDLE_WATCH_S
+from wesher.agent.swim.probing.dozing import MAX_SILENCE_S
 from wesher.common.config.options import Route
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.messages import NodeState
@@ -27,10 +27,10 @@ def get_state(observer: Computer, of: Computer) -> NodeState:
 @pytest.mark.parametrize(
     ("public", "has_owner", "budget_mb_per_h"),
     [
-        (1, False, 0.48),
-        pytest.param(2, True, 1.3, marks=pytest.mark.nightly),
-        pytest.param(13, True, 1.6, marks=pytest.mark.nightly),
-        pytest.param(13, False, 0.75, marks=pytest.mark.nightly),
+        (1, False, 0.06),
+        pytest.param(2, True, 0.1, marks=pytest.mark.nightly),
+        pytest.param(13, True, 0.6, marks=pytest.mark.nightly),
+        pytest.param(13, False, 0.6, marks=pytest.mark.nightly),
     ],
 )
 def test_an_idle_laptop_in_a_mesh_of_14_keeps_to_its_budget(
@@ -66,7 +66,7 @@ def test_a_laptop_that_asks_for_revocations_at_a_servers_second_address_is_idle_
     laptops = [world.add_computer(world.add_site(Kind.HOME, versions)) for versions in ((4, 6), (6,))]
     world.set_up()
     cluster.run(UNTIL_IDLE_S)
-    assert sum(measure(world, laptops, 240).values()) < 1.5
+    assert sum(measure(world, laptops, 240).values()) < 0.7  # only the first one dozes
 
 
 def use(world: World, laptop: Computer, how: str) -> float:
@@ -82,19 +82,28 @@ def use(world: World, laptop: Computer, how: str) -> float:
         stream()
     elif how != "idle":
         Traffic(world.hub if how == "from the server" else world.computers[-1], laptop)
-    world.cluster.run(UNTIL_IDLE_S + world.rng.uniform(0, IDLE_WATCH_S))
-    return IDLE_WATCH_S if how == "idle" else 0.0
+    world.cluster.run(UNTIL_IDLE_S + world.rng.uniform(0, MAX_SILENCE_S))
+    return MAX_SILENCE_S if how == "idle" else 0.0
 
 
-@pytest.mark.parametrize("how", ["idle", "from the server"])
-def test_the_watcher_soon_suspects_a_dead_laptop_and_the_others_confirm_that(cluster: Cluster, how: str) -> None:
+@pytest.mark.parametrize(
+    ("how", "others", "suspicion_s"),
+    [("idle", "idle", 15), ("from the server", "idle", 15), ("from the server", "in use", 7)],
+)
+def test_the_watcher_soon_suspects_a_dead_laptop_and_those_in_use_confirm_that(
+    cluster: Cluster, how: str, others: str, suspicion_s: float
+) -> None:
+    """Dozing laptops confirm nothing, and a single accuser waits for 14 s."""
     world = start_idle_mesh(cluster, 1, 5, has_owner=False)
+    if others == "in use":
+        for other in world.computers[3:]:
+            Traffic(other, world.hub)
     for laptop in world.computers[1:3]:
         extra_s = use(world, laptop, how)
         laptop.power_off()
         cluster.run(3 + extra_s)
         assert get_state(world.hub, laptop) is not NodeState.ALIVE
-        cluster.run(7)  # a single accuser would wait for 14 s
+        cluster.run(suspicion_s)
         assert {get_state(one, laptop) for one in world.running} == {NodeState.DEAD}
 
 

@@ -20,7 +20,7 @@ NIGHTLY_SEEDS = 20
 FIRST_SEED_MARKS = {
     **dict.fromkeys(SCENARIOS, pytest.mark.smoke),
     **dict.fromkeys(("chaos", "half_is_cut_off", "one_moves", "any_fault_with_an_owner"), pytest.mark.quick),
-    "slow_second_day": (),
+    **dict.fromkeys(("slow_second_day", "dozing_day", "owned_dozing_day", "a_thief_finds_them_dozing"), ()),
 }
 RUNS = [
     pytest.param(scenario, seed, marks=() if seed else marks)

@@ -58,7 +58,7 @@ def test_a_laptop_that_believes_all_members_at_the_thiefs_addresses_finds_them_a
 def test_without_revocation_sources_it_never_hears_of_the_revocation(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RevocationSources, "take_next", lambda _: [])
+    monkeypatch.setattr(RevocationSources, "take_next", lambda *_: [])
     with pytest.raises(Fault, match="the revocation arrives"):
         lie_until_revoked(world, Tactics([Thief.move_to_his_address], 1000, ()))
 

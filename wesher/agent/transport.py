@@ -21,6 +21,7 @@ from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from wesher.agent.dialler import Dialler
 from wesher.agent.mesh import carrier_format as carrier
+from wesher.agent.mesh.packet_watch import PacketWatch
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.mesh.traversal.demand import Demand
 from wesher.agent.relay.batches import BATCH_ANCILLARY_BYTES, enable_batches, send_batch, send_first, split_batch
@@ -144,7 +145,9 @@ class GossipTransport:
         """The index of the WireGuard interface. Only what arrives there is relayed or counts for NAT traversal, because
         on any other interface, anyone could forge a member's source address."""
         self.on_traversal_message: Callable[[traversal.TraversalMessage, Endpoint], None] = lambda *_: None
+        self.on_keepalive: Callable[[Endpoint], None] = lambda _: None
         self.demands: Mapping[Address, Demand] = {}  # these are told what the agent itself sends to each address
+        self.packet_watches: Mapping[Address, PacketWatch] = {}  # and these also of the upkeep that it receives
         self.tunnelled_bytes: Counter[Address] = Counter()  # roughly what the agent itself has sent to each peer
 
     def set_tunnels(self, peer_addrs: Collection[Address], own_addr: Address) -> None:
@@ -397,7 +400,8 @@ class GossipTransport:
             origin = (source, *ancillary)
             for data in datagrams:
                 budget -= 1
-                if not data:  # a hidden member's keepalive
+                if not data:
+                    self._on_empty_datagram(source, ancillary)
                     continue
                 flow = (origin, data[:8])  # in a WireGuard data packet, these bytes are the type and the receiver
                 if relay is not None and relay.queues.add_if_known(flow, data):
@@ -408,6 +412,22 @@ class GossipTransport:
                     # buffer than one, so if we tried them all, a stranger could put seconds of work ahead of an ack.
                     break
         return True
+
+    def _on_empty_datagram(self, source: tuple[Any, ...], ancillary: Sequence[tuple[int, int, bytes]]) -> None:
+        """Pass on a keepalive or a heartbeat (probing/dozing.py). Only the tunnel shows who has sent it, and only the
+        gossip port that it was the peer's agent, and not any user on its host."""
+        _, interface = _parse_arrival(ancillary)
+        if interface != self.tunnel_index:
+            return
+        endpoint = _parse_endpoint(source)
+        if endpoint.port == self._node.identity.port:
+            self._has_input = True
+            self._count_upkeep(b"", endpoint)
+            self.on_keepalive(endpoint)
+
+    def _count_upkeep(self, data: bytes, source: Endpoint) -> None:
+        if source.ip in self.packet_watches:
+            self.packet_watches[source.ip].on_upkeep_received(len(data), source.ip.version)
 
     def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
         """Pass a datagram whose flow isn't cached to NAT traversal, the relay or the node.
@@ -479,6 +499,8 @@ class GossipTransport:
         except WireError as error:
             self._node.counters[error.code] += 1
             return False
+        if isinstance(message, traversal.Probe):
+            self._count_upkeep(data, source)
         self.on_traversal_message(message, source)
         return True
 
@@ -560,6 +582,8 @@ class GossipTransport:
         """Send a datagram from the gossip port. Errors are only counted."""
         if self.demands and to.ip in self.demands:
             self.demands[to.ip].on_own_datagram(len(data), to.ip.version)
+        if self.packet_watches and to.ip in self.packet_watches:
+            self.packet_watches[to.ip].on_upkeep_sent(len(data), to.ip.version)
         if to.ip in self._peer_addrs:
             self.tunnelled_bytes[to.ip] += len(data) + _DATAGRAM_OVERHEAD_BYTES
         try:

@@ -224,7 +224,10 @@ CHANGES: Final[dict[Callable[[OwnedWorld], object], Callable[[OwnedWorld], bool]
 
 def owned_second_day(cluster: Cluster) -> None:
     """A mesh across clouds and homes goes through everyday events while its owner changes who belongs to it."""
-    world = OwnedWorld.draw(cluster)
+    live_an_owned_day(OwnedWorld.draw(cluster))
+
+
+def live_an_owned_day(world: OwnedWorld) -> None:
     world.set_up()
     if _has_room(world):
         world.launch()

@@ -218,6 +218,11 @@ def _list_public_addresses(computer: Computer) -> list[Address]:
 
 def a_thief_lies(cluster: Cluster) -> None:
     """A laptop or a server is away while a node is stolen and revoked, and comes back to the thief first."""
+    suffer_a_theft(cluster, quiet_s=0.0)
+
+
+def suffer_a_theft(cluster: Cluster, *, quiet_s: float) -> None:
+    """Draw a world, leave it alone for a little over `quiet_s`, and then steal one of its servers."""
     rng = cluster.rng
     cluster.owner = Owner(net=cluster.overlay_net)
     world = World(cluster, rng.choice(list(Kind)), rng.choice([(4,), (4, 6)]))
@@ -226,7 +231,7 @@ def a_thief_lies(cluster: Cluster) -> None:
     for _ in range(rng.randint(0, 2)):
         world.draw_computer()
     world.set_up()
-    cluster.run(rng.uniform(5, 40))
+    cluster.run(quiet_s + rng.uniform(5, 40))
 
     tactics = Tactics.draw(rng)
     steal(world, stolen, victim, tactics)

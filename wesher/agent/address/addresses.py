@@ -9,6 +9,7 @@ from wesher.agent.address.advertised import AddressAdvertiser
 from wesher.agent.address.nat_detection import NatDetector
 from wesher.agent.core import Core
 from wesher.agent.swim.event import (
+    DozeEnded,
     Event,
     LocalNodeSuspected,
     MemberEvicted,
@@ -56,6 +57,8 @@ class Addresses:
                 self.nat_detector.on_member_changed(event.member)
             case LocalNodeSuspected() | PingsMissed():
                 self.nat_detector.ask_soon()
+            case DozeEnded():
+                self.nat_detector.on_doze_ended()
             case PushPullFinished() if not event.failure and event.responder:
                 self.nat_detector.on_push_pull_answered(event.endpoint.ip)
             case ReportRequested(AddressRequest() as request):

@@ -6,8 +6,9 @@ members to call it back before it joins them (address requests in wire/extension
 follows from the answers.
 
 The node asks again when a farther member appears, after a suspicion or missed pings, when its own address changes, and
-every ten minutes while it is hidden. The result is saved across reboots, because there may be nobody to ask afterwards:
-a server whose peers are all hidden learns its address only from their requests, and they need that address to send one.
+every ten minutes while it is hidden, or less often while it dozes (probing/dozing.py). The result is saved across
+reboots, because there may be nobody to ask afterwards: a server whose peers are all hidden learns its address only from
+their requests, and they need that address to send one.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from wesher.agent.mesh.nat import (
 from wesher.agent.swim.event import ViewQueryFinished
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
+from wesher.agent.swim.probing.dozing import DOZING_CHECK_S
 from wesher.agent.transport import GossipTransport
 from wesher.agent.waiting import wait_for_event
 from wesher.common.address.answers import AddressAnswer, Distance, measure_distance
@@ -182,6 +184,10 @@ class NatDetector:
         self._is_wanted = not self._config.is_address_fixed
         self._changed.set()
 
+    def on_doze_ended(self) -> None:
+        """Make up for a query that this node has put off."""
+        self._changed.set()
+
     def on_address_request(self, request: AddressRequest) -> None:
         """Learn this node's address from a member that has reached it there."""
         if not self._config.is_address_fixed:
@@ -192,6 +198,8 @@ class NatDetector:
         if self._is_wanted:
             interval_s = MIN_INTERVAL_S if self._urgent_ip is None else MIN_INTERVAL_FOR_NEWS_S
             return self._asked_at + interval_s
+        if self._node.is_dozing(monotonic()):
+            return self._asked_at + DOZING_CHECK_S
         if self._node.identity.is_hidden:
             return self._asked_at + HIDDEN_INTERVAL_S
         return inf

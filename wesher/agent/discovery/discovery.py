@@ -23,6 +23,7 @@ from wesher.agent.mesh.backoff import Backoff, RetrySchedule
 from wesher.agent.mesh.known_nodes import KnownNodes
 from wesher.agent.mesh.other_net import describe_other_net
 from wesher.agent.swim.event import (
+    DozeEnded,
     Event,
     MemberEvicted,
     MemberForgotten,
@@ -157,7 +158,7 @@ class MemberDiscovery:
 
     def on_event(self, event: Event) -> None:
         """Wake the search for missing members after any membership change, and retry the contacts if one has gone."""
-        if isinstance(event, MemberJoined | MemberUpdated | MemberGone | MemberEvicted | MemberForgotten):
+        if isinstance(event, MemberJoined | MemberUpdated | MemberGone | MemberEvicted | MemberForgotten | DozeEnded):
             self._reconnector.on_members_changed()
         if isinstance(event, MemberGone):
             was_contact = not self._cluster_join.contact_endpoints.isdisjoint(list_endpoints(event.member))

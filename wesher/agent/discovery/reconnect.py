@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
+from ipaddress import ip_address
 from math import inf
 from typing import Final
 
@@ -129,8 +130,12 @@ class Reconnector:
                 targets.pop(member.endpoint, None)
 
     def _list_nodes_to_seek(self, live_names: Collection[str]) -> Sequence[SavedNode]:
-        """Return the known nodes that aren't live. Revoked ones are left out, unless this node may need them."""
+        """Return the known nodes that aren't live. Revoked ones are left out, unless this node may need them. A dozing
+        node also leaves out hidden ones, which will call a public node when they are back."""
         missing_nodes = self._known_nodes.list_except(live_names)
+        if self._node.is_dozing(monotonic()):
+            missing_nodes = [node for node in missing_nodes if not is_hidden(ip_address(node.gossip_addr), node.meta)]
+
         unrevoked_nodes = [node for node in missing_nodes if node.last_state is not LastState.REVOKED]
         has_revoked = len(unrevoked_nodes) < len(missing_nodes)
         if has_revoked and self._may_need_revoked_nodes():

@@ -13,6 +13,8 @@ from wesher.agent.keys.revocation_polling import RevocationPolling
 from wesher.agent.keys.rotation import KeyRotation
 from wesher.agent.keys.statements import StatementExchange
 from wesher.agent.swim.event import (
+    DozeDisturbed,
+    DozeEnded,
     Event,
     KeyRecordReceived,
     PushPullFinished,
@@ -66,6 +68,8 @@ class Keys:
             case StatementsReceived(statements):
                 self.statements.on_statements_received(statements)
                 self.polling.on_statements(event)
+            case DozeDisturbed() | DozeEnded():
+                self.polling.make_due_visits()
             case UnsignedNodeIgnored(name, meta):
                 self.statements.on_node_ignored(name, meta)
             case PushPullFinished(failure=TurnedAway() as reason) | ViewQueryFinished(failure=TurnedAway() as reason):

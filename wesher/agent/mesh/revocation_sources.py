@@ -136,10 +136,12 @@ class RevocationSources:
         self._slots = {key: slot for key, slot in self._slots.items() if key not in keys}
         self._visit_queue = [key for key in self._visit_queue if key not in keys]
 
-    def take_next(self) -> list[Endpoint]:
-        """Return the addresses of the members that are next in turn for a visit, and move those to the queue's end."""
-        due_keys = self._visit_queue[:SOURCES_PER_VISIT]
-        self._visit_queue = self._visit_queue[SOURCES_PER_VISIT:] + due_keys
+    def take_next(self, visits: int = 1) -> list[Endpoint]:
+        """Return the addresses of the members that are next in turn for this many visits, each member once, and move
+        those to the queue's end."""
+        count = visits * SOURCES_PER_VISIT
+        due_keys = self._visit_queue[:count]
+        self._visit_queue = self._visit_queue[count:] + due_keys
 
         endpoints = []
         for key in due_keys:

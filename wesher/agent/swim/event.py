@@ -81,6 +81,18 @@ class LocalNodeSuspected:
 
 
 @dataclass(frozen=True, slots=True)
+class DozeDisturbed:
+    """This node dozes (probing/dozing.py), and a member has contacted it or a tunnel has carried a packet."""
+
+
+@dataclass(frozen=True, slots=True)
+class DozeEnded:
+    """This node has stopped exchanging heartbeats with the member `watcher` (probing/dozing.py)."""
+
+    watcher: str
+
+
+@dataclass(frozen=True, slots=True)
 class NamesakeRefuted:
     """This node has refuted an announcement with its name and address, but not from itself. That is normal once after
     a crash. Two hidden nodes with one name keep doing it to each other, because both advertise one overlay address."""
@@ -223,6 +235,8 @@ Event = (
     | UnknownNodeGone
     | LocalNodeUpdated
     | LocalNodeSuspected
+    | DozeDisturbed
+    | DozeEnded
     | NamesakeRefuted
     | MemberForgotten
     | NameConflictDetected

@@ -28,6 +28,8 @@ from wesher.agent.swim.config import SwimConfig, push_pull_interval
 from wesher.agent.swim.ended_incarnations import EndedIncarnations
 from wesher.agent.swim.event import (
     AddressesChanged,
+    DozeDisturbed,
+    DozeEnded,
     Event,
     KeyRecordReceived,
     LeaveFinished,
@@ -38,7 +40,7 @@ from wesher.agent.swim.event import (
     StatementsReceived,
 )
 from wesher.agent.swim.forgetting import ForgetStore
-from wesher.agent.swim.io import ALL_ON_LINK, Action, Correspondent, StreamInput
+from wesher.agent.swim.io import ALL_ON_LINK, Action, Correspondent, SendDatagram, StreamAccepted, StreamInput
 from wesher.agent.swim.leaving import LeaveBroadcast
 from wesher.agent.swim.member import Identity, Member
 from wesher.agent.swim.members import Members, Subset
@@ -132,6 +134,7 @@ class Node:
     is_admitted            returns whether a node with this name and this metadata may be a member
     is_hidden              returns whether a member with this address and this metadata is hidden
     is_go_node             returns whether a member with this metadata may know nothing but memberlist's protocol
+    is_gateway             returns whether a member with this metadata advertises subnets
     is_same_node           returns whether two sets of metadata are from the same node
     is_transient           returns whether a member with this metadata is one of many that come and go
     door                   None in a mesh without an owner
@@ -155,6 +158,7 @@ class Node:
         is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
         is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool] = lambda *_: False,
         is_go_node: Callable[[bytes], bool] = lambda _: True,
+        is_gateway: Callable[[bytes], bool] = lambda _: False,
         is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
         is_transient: Callable[[bytes], bool] = lambda _: False,
         door: Door | None = None,
@@ -178,8 +182,14 @@ class Node:
 
         # Failure detection.
         self._schedule = ProbeSchedule(
-            config, identity, self._members, self._is_hidden, lambda member: is_go_node(member.meta)
+            config,
+            identity,
+            self._members,
+            self._is_hidden,
+            lambda member: is_go_node(member.meta),
+            lambda member: is_gateway(member.meta),
         )
+        self._dozed_with: str | None = None  # the schedule's `dozing_with` at the last call of `drain_events`
         self._prober = Prober(
             config,
             identity,
@@ -264,6 +274,10 @@ class Node:
         if self._address_book.has_changed:
             self._address_book.has_changed = False
             self._events.append(AddressesChanged())
+        if self._dozed_with is not None and self._dozed_with != self._schedule.dozing_with:
+            self._events.append(DozeEnded(self._dozed_with))
+        self._dozed_with = self._schedule.dozing_with
+
         events = list(self._events)
         self._events.clear()
         return events
@@ -276,6 +290,7 @@ class Node:
             self._probe_at,
             self._push_pull_at,
             self._prober.deadline,
+            self._schedule.heartbeats.deadline,
             self._membership.deadline,
             self._streams.deadline,
             self._leave_broadcast.deadline,
@@ -416,6 +431,20 @@ class Node:
     def stay_alert(self, now: float, duration_s: float) -> None:
         """Keep this node from becoming idle for that long (probing/idleness.py)."""
         self._schedule.idleness.stay_alert(now, duration_s)
+
+    def is_dozing(self, now: float) -> bool:
+        """Return whether heartbeats have taken the place of this node's probes (probing/dozing.py)."""
+        return self._schedule.is_dozing(now)
+
+    @property
+    def dozing_with(self) -> str | None:
+        """The watcher whose tunnel this node's heartbeats keep open, until a DozeEnded event names it."""
+        return self._schedule.dozing_with
+
+    def disturb(self, now: float) -> None:
+        """Report a DozeDisturbed event if this node dozes. That doesn't wake it."""
+        if self.is_dozing(now):
+            self._events.append(DozeDisturbed())
 
     def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
         """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
@@ -569,6 +598,7 @@ class Node:
             self.counters[damage.code] += 1
 
         self.heard_at = now
+        self.disturb(now)
         if is_broadcast:
             self._maybe_join_link_sender(source, now)
         else:
@@ -649,8 +679,14 @@ class Node:
             self._link_answer_at = now + 1.0
             self.join([source], now)
 
+    def receive_keepalive(self, name: str, source: Endpoint, now: float) -> None:
+        """Handle an empty datagram from the member `name`. The caller must know that it came through their tunnel."""
+        self._schedule.on_keepalive(name, source, now)
+
     def receive_stream(self, event: StreamInput, now: float) -> None:
         """Handle an event of a stream, which this node has dialled or accepted."""
+        if isinstance(event, StreamAccepted):
+            self.disturb(now)
         self._on_stream_results(self._streams.receive(event, now), now)
 
     def handle_timer(self, now: float) -> None:
@@ -659,6 +695,9 @@ class Node:
         self._prober.expire_proxied_pings(now)
         self._on_probe_steps(self._prober.advance(now), now)
         self._membership.expire(now)  # after the probes, because their result can end a suspicion
+
+        for to in self._schedule.heartbeats.take_due(now):
+            self._outbox.add_action(SendDatagram(to, b""))
 
         if now >= self._gossip_at:
             self._gossip_at = now + self.config.gossip_interval
@@ -673,7 +712,7 @@ class Node:
             self._push_pull_scale = min(1.0, 2 * self._push_pull_scale)
             self._push_pull_at = now + self._push_pull_scale * self._compute_push_pull_interval()
             is_idle = self._schedule.is_idle(now)
-            if self._schedule.idleness.take_push_pull(is_idle=is_idle):  # an idle node skips most push/pulls
+            if self._schedule.idleness.take_push_pull(now, is_idle=is_idle, is_dozing=self.is_dozing(now)):
                 self._start_push_pull(now)
 
         self._finish_leave_if_done(now)
@@ -895,10 +934,17 @@ class Node:
     # --- regular tasks
 
     def _gossip(self, now: float) -> None:
-        """Send queued messages to a few random members, including recently dead ones, which may in fact be alive."""
+        """Send queued messages to a few random members, including recently dead ones, which may in fact be alive.
+        Dozing members may not pass them on, so watchers and their dozing members get copies (probing/dozing.py)."""
+        if self._outbox.broadcasts and self.is_dozing(now):
+            for member in self._members:
+                if self._schedule.is_minor_news(member.name):
+                    self._outbox.broadcasts.drop(member.name)
         if not self._outbox.broadcasts:
             return
+
         self._schedule.idleness.stay_alert(now)
+        self._schedule.nudges.on_news()
         recently = now - self.config.gossip_to_the_dead
         self._gossip_to_one_that_left(since=recently)
 
@@ -908,7 +954,10 @@ class Node:
             is_there = member.is_live or (member.state is NodeState.DEAD and member.state_changed_at >= recently)
             return is_there and member.name != own_name
 
-        for member in self._members.sample(self.config.gossip_nodes, may_listen):
+        recipients = self._members.sample(self.config.gossip_nodes, may_listen)
+        for member in self._schedule.list_copy_recipients(recipients):
+            self._outbox.gossip(member, is_counted=False)
+        for member in recipients:
             has_sent = self._outbox.gossip(member)
             if not has_sent:  # no queued messages are left
                 return

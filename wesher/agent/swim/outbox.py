@@ -79,7 +79,7 @@ class Outbox:
         return actions
 
     def add_action(self, action: Action) -> None:
-        """Queue an action that carries no message: Connect or CloseStream."""
+        """Queue an action that carries no message: Connect, CloseStream, or an empty datagram."""
         self._actions.append(action)
 
     def make_ping(self, seq_no: int, name: str, sender: Identity) -> Ping:

@@ -4,7 +4,7 @@ WireGuard's counters, the peers' addresses, and the candidate relays.
 It also keeps a hidden node's paths open. NAT and firewalls only let a peer's packets in for a while after this node has
 sent to it. A hidden node therefore sends an empty datagram into each direct tunnel as a keepalive: periodically, after
 a suspicion, and when its address changes. Relayed tunnels need none, because the tunnels to the relays are already
-open.
+open. Nor does the tunnel to a dozing node's watcher, which carries heartbeats (probing/dozing.py).
 
 A public node does the same if it shares its router with a hidden one. Towards each peer, the router gives the forwarded
 port to whichever of the two sends first, so the peer may have to learn another port from this node's packets."""
@@ -408,6 +408,17 @@ class PathMonitor:
         if any(peer.relay_port and peer.endpoint == address for peer in self._peers.values()):
             asyncio.get_running_loop().call_later(SUSPECT_RELAY_S, self._request_sync)
 
+    def on_keepalive(self, source: Endpoint) -> None:
+        """Tell gossip which member has sent an empty datagram through its tunnel."""
+        name = self._names.get(source.ip)
+        if name is not None:
+            self._node.receive_keepalive(name, source, monotonic())
+
+    def on_doze_ended(self) -> None:
+        """Send keepalives now, because heartbeats no longer keep the watcher's tunnel open, or have failed to."""
+        self._keepalives_sent_at = -inf
+        self._changed.set()
+
     def reopen(self) -> None:
         """Send a packet through each direct tunnel soon, because the peers' endpoints for this node may be stale."""
         self._keepalives_sent_at = -inf
@@ -528,7 +539,7 @@ class PathMonitor:
         for member in self._node.get_live_others():
             meta = decode_or_none(member.meta)
             peer = self._peers.get(member.name)
-            if meta is None or peer is None:
+            if meta is None or peer is None or member.name == self._node.dozing_with:
                 continue
             if Path.of(peer).is_direct or is_carried(peer):
                 port = DISCARD_PORT if meta.claim is None else member.port

@@ -6,6 +6,9 @@ show that, so each tunnel is tested at once, and reopened unless it answers with
 
 Reopening them all would save that moment, but lose the packets in flight whenever a route flaps. And after the clock
 has gone back, a peer refuses new handshakes while the old session still works (mesh/unanswered.py).
+
+A node that stops dozing (probing/dozing.py) tests its watcher's tunnel in the same way. If that is because heartbeats
+have stopped, most of the time for healing is already over.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ MIN_PATIENCE_S: Final = 0.2
 
 
 class Roaming:
-    """Tests the tunnels after each call of `request_test`."""
+    """Tests the tunnels after each call of `request_test` or `request_watcher_test`."""
 
     def __init__(self, node: Node, local_node: LocalNode, gossip: GossipTransport, path_monitor: PathMonitor) -> None:
         self._node = node
@@ -42,11 +45,19 @@ class Roaming:
         self._monitor = path_monitor
         self._requested = asyncio.Event()
         self._was_away = False
+        self._is_for_all = False  # until a test of all tunnels has run to its end
+        self._watcher = ""  # the member whose tunnel is tested otherwise
 
     def request_test(self, *, was_away: bool) -> None:
         """Have the task test the tunnels. Unless the host `was_away`, a tunnel that has worked so far probably still
         does, and gets more time to answer."""
         self._was_away |= was_away
+        self._is_for_all = True
+        self._requested.set()
+
+    def request_watcher_test(self, name: str) -> None:
+        """Have the task test the tunnel to the member with which this node has been dozing."""
+        self._watcher = name
         self._requested.set()
 
     async def run(self) -> None:
@@ -64,6 +75,8 @@ class Roaming:
         await self._monitor.read_counters_now()
         began_at = monotonic()
         waiting_peers = self._monitor.list_reopenable_peers()
+        if not self._is_for_all:
+            waiting_peers = [peer for peer in waiting_peers if peer.name == self._watcher]
         deadlines = {peer.name: began_at + self._choose_patience(peer) for peer in waiting_peers}
 
         while waiting_peers:
@@ -84,10 +97,11 @@ class Roaming:
 
         # Every tunnel has answered or been reopened, so the host's time away from the network no longer matters.
         self._was_away = False
+        self._is_for_all = False
 
     def _choose_patience(self, peer: Peer) -> float:
         """Return how many seconds the peer has to answer."""
-        is_trusted = not self._was_away and self._monitor.is_working(peer.public_key)
+        is_trusted = self._is_for_all and not self._was_away and self._monitor.is_working(peer.public_key)
         patience_s = BRIEF_PATIENCE_S if is_trusted else MIN_PATIENCE_S
         return patience_s + 2 * self._node.estimate_round_trip(peer.name)
 

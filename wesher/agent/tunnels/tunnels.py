@@ -14,6 +14,7 @@ from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.index_file import RelayIndexFile
 from wesher.agent.swim.event import (
     AddressesChanged,
+    DozeEnded,
     Event,
     LocalNodeSuspected,
     MemberEvicted,
@@ -94,6 +95,7 @@ class Tunnels:
         self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
         self._rendezvous: Rendezvous | None = None
         gossip.tunnel_index = read_interface_index(session.pinned.interface)
+        gossip.on_keepalive = path_monitor.on_keepalive
         gossip.on_traversal_message = self._on_traversal_message
 
     def start_relay(self) -> None:
@@ -142,6 +144,9 @@ class Tunnels:
                 peer_sync.on_member_suspected(member)
             case LocalNodeSuspected():
                 path_monitor.reopen()
+            case DozeEnded(watcher):
+                path_monitor.on_doze_ended()
+                self.roaming.request_watcher_test(watcher)
             case PingMissed(name):
                 path_monitor.on_ping_missed(name)
             case AddressesChanged():

@@ -1,4 +1,6 @@
-"""Which of a hidden node's tunnels other programs are using. While any is, gossip stays alert (probing/idleness.py)."""
+"""Which of a hidden node's tunnels other programs are using. While any is, gossip stays alert (probing/idleness.py).
+
+A dozing node only wakes for use that lasts, but even a single packet makes it poll for revocations."""
 
 from __future__ import annotations
 
@@ -7,18 +9,25 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
+from wesher.agent.mesh.packet_watch import PacketWatch
 from wesher.agent.mesh.traversal.demand import Demand
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
-from wesher.common.metadata.node import decode_or_none
+from wesher.common.metadata.node import is_gateway
 
 ALERT_AFTER_USE_S: Final = 60.0
 """Bridges the pauses of somebody who is typing, and those of a program whose path has just broken."""
 
 MIN_INBOUND_BYTES_PER_S: Final = 1000
 """A stream that gets no replies only shows in what arrives. A quiet mesh's gossip stays well below this."""
+
+WAKING_USE_S: Final = 12.0
+"""How long a tunnel must stay busy to wake a dozing node. The answers to a waking peer's test packets don't last."""
+
+MAX_READING_GAP_S: Final = 60.0
+"""A node doesn't doze in a mesh so large that readings are further apart, or it would notice a packet too late."""
 
 _MIN_SAMPLE_S: Final = 2.0  # or a single packet between two close readings would pass for a stream
 
@@ -33,6 +42,7 @@ class TunnelUsage:
         self._gossip = gossip
         self._statuses: Mapping[bytes, PeerStatus] = {}
         self._observed_at = monotonic()
+        self._unused_at = self._observed_at  # the last reading at which no tunnel was in use
 
     def observe(self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus], now: float) -> None:
         """Update `busy` from WireGuard's counters, and keep gossip from going idle while any tunnel is in use.
@@ -40,6 +50,7 @@ class TunnelUsage:
         This is needed only on a hidden node (one behind NAT or a firewall). `statuses` is keyed by public key."""
         if not self._node.identity.is_hidden:
             self._gossip.demands = {}  # so that gossip stops counting its own traffic for `_update_busy`
+            self._gossip.packet_watches = {}
             self._observed_at = now
             return
 
@@ -49,12 +60,38 @@ class TunnelUsage:
         elapsed_s = now - self._observed_at
         threshold_bytes = MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
         is_receiving = most_received_bytes >= threshold_bytes
-        if self.busy or is_receiving or self._is_gateway():
+        is_in_use = bool(self.busy) or is_receiving
+        if not is_in_use:
+            self._unused_at = now
+        elif self._node.is_dozing(now):
+            is_in_use = self._observed_at > self._unused_at + WAKING_USE_S
+
+        # A gateway is never idle, because its users must fail over before they next need the subnet.
+        if is_in_use or is_gateway(self._node.me.meta) or elapsed_s > MAX_READING_GAP_S:
             # In a large mesh, readings are far apart. Add `elapsed_s`, so that gossip stays alert until the next one.
             self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)
 
         self._statuses = statuses
         self._observed_at = now
+
+        has_carried_packet = self._update_packet_watches(peers, statuses)
+        if has_carried_packet and self._node.is_dozing(now):
+            self._node.disturb(now)
+            self._gossip.process_output()
+
+    def _update_packet_watches(self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus]) -> bool:
+        """Pass each tunnel's counters to its watch, and return whether any has carried more than its own upkeep."""
+        former_watches = self._gossip.packet_watches
+        watches = {peer.overlay_addr: former_watches.get(peer.overlay_addr) or PacketWatch() for peer in peers}
+        self._gossip.packet_watches = watches
+
+        has_carried_packet = False
+        for peer in peers:
+            status = statuses.get(peer.public_key)
+            if status is not None:
+                watch = watches[peer.overlay_addr]
+                has_carried_packet |= watch.observe(status.rx_bytes, status.tx_bytes, status.last_handshake)
+        return has_carried_packet
 
     def _compare_with_last_reading(self, statuses: Mapping[bytes, PeerStatus]) -> tuple[Collection[object], int]:
         """Return the endpoints of the tunnels that have sent anything since the last reading, and the most bytes that
@@ -100,9 +137,3 @@ class TunnelUsage:
             is_busy = demand.observe(status.tx_bytes, status.last_handshake, now, has_relayed=has_relayed)
             if is_busy:
                 self.busy.add(address)
-
-    def _is_gateway(self) -> bool:
-        """Return whether this node advertises subnets. A gateway is never idle, because its users must fail over
-        before they next need the subnet."""
-        meta = decode_or_none(self._node.me.meta)
-        return meta is not None and bool(meta.networks)

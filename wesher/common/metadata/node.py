@@ -432,6 +432,12 @@ def is_same_node(first: bytes, second: bytes) -> bool:
     return first_key is not None and first_key == second_key
 
 
+def is_gateway(data: bytes) -> bool:
+    """Return whether the metadata is valid, and advertises subnets."""
+    meta = decode_or_none(data)
+    return meta is not None and bool(meta.networks)
+
+
 def has_claim(data: bytes) -> bool:
     """Return whether the metadata is valid and has an address claim, which that of a Go node never has."""
     meta = decode_or_none(data)

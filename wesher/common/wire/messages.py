@@ -79,7 +79,7 @@ class IndirectPing:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The answer to the ping with the same number. wesher's only payloads are in probing/idleness.py."""
+    """The answer to the ping with the same number. wesher's only payloads are in probing/idleness.py and dozing.py."""
 
     seq_no: int
     payload: bytes = b""

@@ -11,12 +11,16 @@ each ack to its watcher, the public member that probes it regularly (schedule.py
 The two exceptions make sure that an idle node misses no news. Even if all the gossip is lost, it either sees its
 watcher speed up or misses a probe, and then does its next push/pull on time. The same goes after any change in its
 member table, and until a push/pull has found both tables equal.
+
+If its watcher offers that, an idle node goes on to doze, which saves more (dozing.py).
 """
 
 from __future__ import annotations
 
 from math import inf
 from typing import Final
+
+from wesher.agent.swim.probing.dozing import DOZING_CHECK_S
 
 IDLE_PAYLOAD: Final = b"idle"
 ALERT_PAYLOAD: Final = b"alert"
@@ -38,6 +42,7 @@ class Idleness:
         self._alert_until = -inf
         self._watched_at = -inf
         self._skips_left = 0
+        self._push_pulled_at = -inf
 
     def is_alert(self, now: float) -> bool:
         return now < self._alert_until
@@ -57,10 +62,15 @@ class Idleness:
             self.expect_news()
         self._watched_at = now
 
-    def take_push_pull(self, *, is_idle: bool) -> bool:
+    def take_push_pull(self, now: float, *, is_idle: bool, is_dozing: bool) -> bool:
         """Return whether the push/pull that is now due should take place."""
-        if is_idle and self._skips_left > 0:
-            self._skips_left -= 1
-            return False
+        if self._skips_left > 0:
+            if is_dozing and now < self._push_pulled_at + DOZING_CHECK_S:
+                return False
+            if is_idle and not is_dozing:
+                self._skips_left -= 1
+                return False
+
+        self._push_pulled_at = now
         self._skips_left = MAX_SKIPPED_PUSH_PULLS
         return True

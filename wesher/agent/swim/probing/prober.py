@@ -21,6 +21,7 @@ from wesher.agent.swim.member import Identity, Member
 from wesher.agent.swim.members import Members
 from wesher.agent.swim.outbox import Outbox
 from wesher.agent.swim.probing.awareness import Awareness
+from wesher.agent.swim.probing.dozing import DOZING_PAYLOAD
 from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.agent.swim.probing.probe import (
     Probe,
@@ -202,7 +203,7 @@ class Prober:
 
         # A hidden member's own ack comes from its router, and not from the pinged address. It is recognised by its
         # payload instead, because intermediaries don't forward payloads.
-        is_direct = is_from_pinged_ip or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
+        is_direct = is_from_pinged_ip or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD, DOZING_PAYLOAD)
 
         if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
             self.round_trips.record(probe.name, now - probe.sent_at, is_late=not is_before_intermediaries)
@@ -211,7 +212,7 @@ class Prober:
         self._update_missed_pings(probe.name, answered_directly=is_direct)
         self._record_for_admission(probe, answered=is_from_pinged_ip)
 
-        self._schedule.on_ack(probe.name, is_idle=is_before_intermediaries and ack.payload == IDLE_PAYLOAD)
+        self._schedule.on_ack(probe.name, ack.payload if is_before_intermediaries else b"", now)
         is_round_robin = probe.purpose is ProbePurpose.ROUND_ROBIN
         if is_before_intermediaries and is_round_robin and not self._has_detour(probe.name):
             self._schedule.on_answered_in_turn(probe.name, now)
@@ -394,7 +395,11 @@ class Prober:
 
         public_sender_addr = ping.source_addr  # a hidden sender leaves this field empty
         if self._identity.is_hidden and public_sender_addr:
-            payload = self._schedule.on_pinged(ping.source_node, now)  # says whether this node is idle
+            # Only probes show that a fault is over, or that a detour, such as one over TCP, is no longer needed.
+            may_doze = not (self.awareness.score or self.missed_pings or self._has_detour(ping.source_node))
+            payload = self._schedule.on_pinged(ping.source_node, now, may_doze=may_doze)
+        elif not self._identity.is_hidden and not public_sender_addr:
+            payload = self._schedule.on_pinged_by_hidden(ping.source_node)
         else:
             payload = b""
         ack = Ack(ping.seq_no, payload)

@@ -13,19 +13,21 @@ These savings apply only while the mesh is quiet: any change in the table, even 
 with a bad health score takes all its turns, and so does a hidden node that stops hearing from its watcher. Either its
 path has broken, which its own packets may repair, or the watcher has failed.
 
-A hidden node that nobody is using saves more (idleness.py).
+A hidden node that nobody is using saves more (idleness.py, dozing.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.member import Identity, Member
 from wesher.agent.swim.members import Members, Subset
+from wesher.agent.swim.probing.dozing import DOZING_PAYLOAD, OFFER_PAYLOAD, Heartbeats, Nudges
 from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD, IDLE_PROBE_GAP_S, IDLE_WATCH_S, Idleness
+from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.messages import NodeState
 
 WATCH_INTERVALS: Final = 2
@@ -53,13 +55,19 @@ class ProbeSchedule:
         members: Members,
         is_hidden: Callable[[Member], bool],
         is_go_node: Callable[[Member], bool],
+        is_gateway: Callable[[Member], bool],
     ) -> None:
         self.idleness = Idleness()
+        self.heartbeats = Heartbeats()
+        self.nudges = Nudges()
+        self.dozing_with: str | None = None  # the watcher to which this hidden node has said that it dozes
         self._interval_s = config.probe_interval
         self._idle_watch_intervals = max(WATCH_INTERVALS, round(IDLE_WATCH_S / config.probe_interval))
         self._identity = identity
         self._members = members
         self._is_hidden = is_hidden
+        self._is_gateway = is_gateway
+        self._changed_names = members.watch()
 
         self._hidden = Subset(members, lambda member: member.is_live and is_hidden(member))
         self._possible_watchers = Subset(
@@ -73,6 +81,7 @@ class ProbeSchedule:
         self._has_several_public_members = False  # counting only those that are alive, and aren't Go nodes
         self._answered_at: dict[str, float] = {}  # when each member last answered in its turn
         self._idle_names: set[str] = set()  # the members whose last ack said that they are idle
+        self._offers: set[str] = set()  # the public members that would let this hidden node doze
         self._rounds_begun = 0
         self._skip_through_interval = 0  # this hidden node probes nobody until `_interval_number` is past this
 
@@ -85,6 +94,15 @@ class ProbeSchedule:
     def take_turn(self, now: float, *, is_healthy: bool) -> tuple[Member | None, bool]:
         """Return the member whose turn it is, if it is to be probed, and whether a new round has begun."""
         self._follow_table()
+        self._idle_names.difference_update(self.heartbeats.end_expired(now))
+
+        if self.is_dozing(now):
+            return None, True  # no round would ever end, and it takes a new one to reap members
+        if self.dozing_with is not None:  # this node has just woken, and the watcher learns that from a ping
+            self._stop_dozing()
+            self._watched_at = now
+            self._agreed_intervals = WATCH_INTERVALS
+            return self.find_watcher(self._identity.name), False
 
         watcher_due_at = self._watched_at + (self._agreed_intervals + 0.5) * self._interval_s
         misses_watcher = self._identity.is_hidden and now >= watcher_due_at
@@ -155,9 +173,14 @@ class ProbeSchedule:
         self._follow_table()
         self._interval_number += 1
         idle_names = () if self.idleness.is_alert(now) else self._idle_names  # an alert watcher keeps its usual pace
+        is_nudge_due = self.nudges.take_due(now)
 
         due = []
         for position, member in enumerate(self._watched):
+            if member.name in self.heartbeats.names:
+                if is_nudge_due:
+                    due.append(member)
+                continue
             intervals = self._get_watch_intervals(is_idle=member.name in idle_names)
             # The position spreads the members over the intervals.
             if (self._interval_number - position) % intervals == 0:
@@ -165,38 +188,117 @@ class ProbeSchedule:
         return due
 
     def is_idle(self, now: float) -> bool:
-        """Return whether this node has a watcher, is not alert, and has no members to reap, which takes a round."""
+        """Return whether this node has a watcher, and is not alert. Unless it dozes, it must also have no members to
+        reap, which takes a round."""
         has_watcher = self.find_watcher(self._identity.name) is not None
-        return has_watcher and not self.idleness.is_alert(now) and not self._members.gone
+        return has_watcher and not self.idleness.is_alert(now) and (self.is_dozing(now) or not self._members.gone)
+
+    def is_dozing(self, now: float) -> bool:
+        """Return whether this node has said that it dozes, and has had no reason to wake since."""
+        if self.dozing_with is None:
+            return False
+        self._follow_table()
+        is_agreed = self.dozing_with in self._offers and self.dozing_with in self.heartbeats.names
+        return is_agreed and not self.idleness.is_alert(now)
+
+    def list_copy_recipients(self, recipients: Sequence[Member]) -> list[Member]:
+        """Return the further members that need a copy of the gossip for `recipients`: the watchers of any that may be
+        dozing, and the dozing members that this node watches."""
+        self._follow_table()
+        copied = {member.name: member for member in self._watched if member.name in self.heartbeats.names}
+        for recipient in recipients:
+            watcher = self._watcher_by_name.get(recipient.name)
+            if watcher is not None:
+                copied[watcher.name] = watcher
+
+        served_names = {self._identity.name, *(recipient.name for recipient in recipients)}
+        return [member for name, member in copied.items() if name not in served_names]
+
+    def is_minor_news(self, name: str) -> bool:
+        """Return whether news about this member lets a node doze on: it is another hidden member, and no gateway. One
+        that is no longer in the table has made its news when it failed or left."""
+        member = self._members.get(name)
+        if member is None:
+            return True
+        return name != self._identity.name and self._is_hidden(member) and not self._is_gateway(member)
 
     def needs_no_contact(self, member: Member, now: float) -> bool:
         """Return whether this node has no reason to contact `member`: a watcher covers the member's probes, and this
-        node has no news that the member could have missed."""
+        node has no news that the member could have missed. A member that dozes with this node is nudged instead."""
         self._follow_table()
-        return self._is_covered_by_watcher(member, now) and not self.idleness.is_alert(now)
+        may_lack_news = self.idleness.is_alert(now) and member.name not in self.heartbeats.names
+        return self._is_covered_by_watcher(member, now) and not may_lack_news
 
     def find_watcher(self, name: str) -> Member | None:
         self._follow_table()
         return self._watcher_by_name.get(name)
 
-    def on_pinged(self, name: str, now: float) -> bytes:
-        """Record a ping from a public member to this hidden node, and return the ack's payload. Go nodes get none."""
+    def on_pinged(self, name: str, now: float, *, may_doze: bool) -> bytes:
+        """Record a ping from a public member to this hidden node, and return the ack's payload. Go nodes get none.
+        Pass `may_doze` unless there is a fault whose end only probes can show."""
         self._watched_at = now
+        if name not in self._possible_watchers.get():
+            return b""
+        if self.is_dozing(now):  # only a Go node pings a dozing one without a reason
+            self.idleness.expect_news()
+
         watcher = self.find_watcher(self._identity.name)
         if watcher is None or watcher.name != name:
-            return ALERT_PAYLOAD if name in self._possible_watchers.get() else b""
+            return ALERT_PAYLOAD
 
         is_idle = self.is_idle(now)
         self._agreed_intervals = self._get_watch_intervals(is_idle=is_idle)
         self.idleness.on_watched(now, within_s=(WATCH_INTERVALS + 1) * self._interval_s)
+
+        has_probed_all = self._rounds_begun > 1
+        if is_idle and may_doze and has_probed_all and name in self._offers:
+            self.dozing_with = name
+            self.heartbeats.end_all_but([name])
+            self.heartbeats.agree(name, now)
+            return DOZING_PAYLOAD
+        self._stop_dozing()
         return IDLE_PAYLOAD if is_idle else ALERT_PAYLOAD
 
-    def on_ack(self, name: str, *, is_idle: bool) -> None:
-        """Record whether a member's ack has said that it is idle, which counts only if it has a watcher."""
-        if is_idle and name in self._watcher_by_name:
+    def _stop_dozing(self) -> None:
+        self.dozing_with = None
+        self.heartbeats.end_all_but(())
+
+    def on_pinged_by_hidden(self, name: str) -> bytes:
+        """Record that a hidden member is awake, and return the payload for this public node's ack."""
+        self._follow_table()
+        if name in self.heartbeats.names:
+            self.heartbeats.end(name)
+            self._idle_names.discard(name)
+        return OFFER_PAYLOAD if name in self._watcher_by_name else b""
+
+    def on_ack(self, name: str, payload: bytes, now: float) -> None:
+        """Record what a member's timely ack says: that it is idle or dozes, which counts only if it has a watcher, or
+        that this node may doze. Pass an empty `payload` for a late ack."""
+        self._follow_table()
+        if payload == OFFER_PAYLOAD and name in self._possible_watchers.get():
+            self._offers.add(name)
+
+        if payload in (IDLE_PAYLOAD, DOZING_PAYLOAD) and name in self._watcher_by_name:
             self._idle_names.add(name)
         else:
             self._idle_names.discard(name)
+
+        watcher = self._watcher_by_name.get(name)
+        if watcher is None or watcher.name != self._identity.name:
+            return
+        if payload == DOZING_PAYLOAD:
+            self.heartbeats.agree(name, now)
+            self.heartbeats.on_heard(name, self._hidden.get()[name].endpoint, now)  # the ack is its first heartbeat
+        else:
+            self.heartbeats.end(name)
+
+    def on_keepalive(self, name: str, source: Endpoint, now: float) -> None:
+        """Record an empty datagram from a member's tunnel. It is a heartbeat if one of the two nodes dozes. Any resting
+        member also rests for as long as these arrive, because they show that it is alive."""
+        self._follow_table()
+        self.heartbeats.on_heard(name, source, now)
+        if name in self._answered_at:
+            self._answered_at[name] = now
 
     def on_answered_in_turn(self, name: str, now: float) -> None:
         """Record that a member has answered in its turn, at the address that it advertises."""
@@ -206,6 +308,7 @@ class ProbeSchedule:
     def on_missed(self, name: str) -> None:
         self._answered_at.pop(name, None)
         self._idle_names.discard(name)
+        self.heartbeats.end(name)
 
     def end_rests(self) -> None:
         """Have every member probed again soon, as after a change in the table."""
@@ -222,16 +325,30 @@ class ProbeSchedule:
         return is_watched and now < self._answered_at.get(member.name, -inf) + rest_s
 
     def _follow_table(self) -> None:
-        """If the table has changed, go back to probing every member in turn, and assign the watchers again."""
+        """If the table has changed, go back to probing every member in turn, and assign the watchers again. After
+        minor news, whoever dozes goes on doing so, unless the news is about them."""
         if self._revision is self._members.revision:
+            self._changed_names.clear()  # these members only answer at another address now
             return
+        is_minor = self._revision is not None and all(self.is_minor_news(name) for name in self._changed_names)
         self._revision = self._members.revision
-        self._answered_at = {}
+        self._assign_watchers()
+
+        undisturbed_names: set[str] = set()  # of the members that go on dozing with this node
+        if is_minor:
+            watched_names = {member.name for member in self._watched}
+            undisturbed_names = watched_names.intersection(self.heartbeats.names) - self._changed_names
+        self._changed_names.clear()
+        self._answered_at = {name: at for name, at in self._answered_at.items() if name in undisturbed_names}
+        self._idle_names = undisturbed_names
         self._skip_through_interval = 0
-        self._idle_names = set()
+
+        if is_minor and self.dozing_with in self._possible_watchers.get():
+            return
+        self.heartbeats.end_all_but(undisturbed_names)
+        self._offers = set()  # a member may have been replaced by an older version
         self._rounds_begun = 0
         self.idleness.expect_news()
-        self._assign_watchers()
 
     def _assign_watchers(self) -> None:
         """Deal the hidden members out to the possible watchers, at most MAX_WATCHED to each. Both are sorted by name,

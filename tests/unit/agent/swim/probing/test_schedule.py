@@ -33,6 +33,7 @@ class Scheduled:
             self.members,
             lambda member: member.name.startswith("hidden"),
             lambda member: member.name.startswith("go"),
+            lambda _: False,
         )
 
     def take_turns(self, intervals: int, *, is_watched: bool = True, is_healthy: bool = True) -> Counter[str]:
@@ -40,7 +41,7 @@ class Scheduled:
         for _ in range(intervals):
             self.now += CONFIG.probe_interval
             if is_watched:
-                self.schedule.on_pinged("another", self.now)
+                self.schedule.on_pinged("another", self.now, may_doze=True)
                 self.schedule.idleness.stay_alert(self.now)
             if member := self.schedule.take_turn(self.now, is_healthy=is_healthy)[0]:
                 probed[member.name] += 1
