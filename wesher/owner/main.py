@@ -359,9 +359,16 @@ def access(project: Project, nodes: Sequence[str], source: str, *, as_json: bool
 @cli.command()
 @click.argument("source", shell_complete=_complete_node)
 @click.argument("destination", metavar="DESTINATION:PORT", shell_complete=_complete_node)
+@click.option(
+    "--via",
+    metavar="NODE",
+    default="",
+    shell_complete=_complete_node,
+    help="For a guest with two hubs: test its tunnel to this one. Defaults to the one that it has used last.",
+)
 @_json
 @click.pass_obj
-def why(project: Project, source: str, destination: str, *, as_json: bool) -> None:
+def why(project: Project, source: str, destination: str, via: str, *, as_json: bool) -> None:
     """Find out why a device can't reach a service, as in: why bob-mac db1:5432.
 
     SOURCE is a guest or a node, DESTINATION a node or an address in a subnet, and PORT a TCP port. This asks the nodes
@@ -371,7 +378,7 @@ def why(project: Project, source: str, destination: str, *, as_json: bool) -> No
     """
     from wesher.owner.commands.why import command as diagnosing
 
-    sys.exit(diagnosing.why(project, source, destination, as_json=as_json))
+    sys.exit(diagnosing.why(project, source, destination, via, as_json=as_json))
 
 
 @cli.command()
@@ -649,6 +656,34 @@ _expires: Final = partial(
 _no_apply: Final = click.option(
     "--no-apply", "is_file_only", is_flag=True, help="Only write the file, for your CI to apply."
 )
+_tunnel_output: Final = partial(
+    click.option,
+    "--output",
+    metavar="FILE",
+    type=click.Path(),
+    help="Write a file instead of a QR code. The apps need NAME.conf, with a NAME of up to 15 characters.",
+)
+_tunnel_key: Final = partial(
+    click.option,
+    "--public-key",
+    metavar="KEY",
+    callback=_parsing(parse_guest_key),
+    help="Use a key that the device has made itself.",
+)
+_tunnel_endpoint: Final = partial(
+    click.option,
+    "--endpoint",
+    metavar="HOST[:PORT]",
+    callback=_parsing(parse_guest_endpoint),
+    help="For a node's first guest: where devices reach it. Defaults to where ssh does, on UDP port 51821.",
+)
+_tunnel_net: Final = partial(
+    click.option,
+    "--net",
+    metavar="ADDR/MASK",
+    callback=_parsing(parse_guest_net),
+    help="For a node's first guest: the network of their addresses. Defaults to an unused /22.",
+)
 
 
 @guest.command("add")
@@ -656,35 +691,18 @@ _no_apply: Final = click.option(
 @click.option(
     "--via",
     metavar="NODE",
-    default="",
+    multiple=True,
     shell_complete=_complete_node,
-    help="The public node that serves it. Optional if only one has guests.",
+    help="The public node that serves it. Optional if only one has guests. Pass it twice for two hubs, and then any "
+    "--output, --public-key, --endpoint or --net too, in the same order.",
 )
 @click.option("--names", "has_names", is_flag=True, help="Answer its DNS queries, so it knows the nodes as NAME.mesh.")
 @click.option("--exit", "has_exit", is_flag=True, help="Route its Internet traffic through that node. Implies --names.")
 @_expires()
-@click.option(
-    "--output",
-    metavar="FILE",
-    default="",
-    type=click.Path(),
-    help="Write a file instead of a QR code. The apps need NAME.conf, with a NAME of up to 15 characters.",
-)
-@click.option(
-    "--public-key", metavar="KEY", callback=_parsing(parse_guest_key), help="Use a key that the device has made itself."
-)
-@click.option(
-    "--endpoint",
-    metavar="HOST[:PORT]",
-    callback=_parsing(parse_guest_endpoint),
-    help="For a node's first guest: where devices reach it. Defaults to where ssh does, on UDP port 51821.",
-)
-@click.option(
-    "--net",
-    metavar="ADDR/MASK",
-    callback=_parsing(parse_guest_net),
-    help="For a node's first guest: the network of their addresses. Defaults to an unused /22.",
-)
+@_tunnel_output(multiple=True)
+@_tunnel_key(multiple=True)
+@_tunnel_endpoint(multiple=True)
+@_tunnel_net(multiple=True)
 @_no_apply
 @_yes
 @_open
@@ -698,20 +716,48 @@ def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
     """
     from wesher.owner.commands import guest_add
 
-    guest_add.add_guest(project, guest_add.NewGuest(**arguments), yes=yes)
+    tunnels = guest_add.pair_options(*map(arguments.pop, ("via", "endpoint", "net", "public_key", "output")))
+    guest_add.add_guest(project, guest_add.NewGuest(tunnels=tunnels, **arguments), yes=yes)
+
+
+@guest.command("add-hub")
+@click.argument("name", shell_complete=_complete_node)
+@click.option(
+    "--via", metavar="NODE", shell_complete=_complete_node, help="The second hub. Optional if there is only one other."
+)
+@_tunnel_output()
+@_tunnel_key()
+@_tunnel_endpoint()
+@_tunnel_net()
+@_no_apply
+@_yes
+@_open
+@click.pass_obj
+def add_hub(
+    project: Project, /, *, name: str, may_open: Sequence[str], is_file_only: bool, yes: bool, **options: Any
+) -> None:
+    """Give a guest a tunnel to a second hub, and show its QR code.
+
+    Its user switches to that in the app when the first hub is down. Both tunnels have the same rights and expiry, and
+    `revoke` ends both. Otherwise this works like `guest add`.
+    """
+    from wesher.owner.commands import guest_add
+
+    guest_add.add_hub(project, name, guest_add.NewTunnel(**options), may_open, is_file_only=is_file_only, yes=yes)
 
 
 @guest.command()
 @click.argument("name", shell_complete=_complete_node)
+@click.option("--via", metavar="NODE", default="", shell_complete=_complete_node, help="Only the tunnel to this hub.")
 @click.pass_obj
-def config(project: Project, name: str) -> None:
+def config(project: Project, name: str, via: str) -> None:
     """Print a guest's current configuration, without its private key.
 
     Then its endpoint is tested with a handshake. Exits with status 4 if the endpoint is certainly wrong.
     """
     from wesher.owner.commands.guest_config import show_config
 
-    show_config(project, name)
+    show_config(project, name, via)
 
 
 @guest.command()

@@ -102,6 +102,7 @@ class FakeHost:
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
     knows_protocols: bool = True
+    knows_second_hubs: bool = True
     exit_filter: ExitFilter | None = field(default_factory=ExitFilter)  # None in a version without one
     public_addresses: tuple[Address, ...] = ()
     clock_lag_s: int = 0
@@ -477,6 +478,7 @@ class FakeHost:
             retired=self.retired,
             known_guests=self.known_guests,
             knows_protocols=self.knows_protocols,
+            knows_second_hubs=self.knows_second_hubs,
             exit_filter=self.exit_filter,
             public_addresses=self.public_addresses,
             networks=(*self.networks,),

@@ -8,6 +8,7 @@ from ipaddress import IPv4Address, ip_address
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
+from privhelper.rules import covers
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
@@ -82,6 +83,10 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
             far, steps = examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
 
     notes = []
+    if guest is not None:
+        for address in {same.address for same in guests if same.name == guest.name} - {guest.address}:
+            notes.append(f"{guest.name} has another hub; to test that tunnel, name its address there, {address}")
+
     cause = find_cause(steps)
     if cause is not None and other is None and guest is None:
         notes += _describe_held_name(daemon, status, far)
@@ -117,9 +122,10 @@ def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> 
     host = target.partition(":")[0]
     if _is_peer(Name(host), status):
         return None
-    for guest in guests:
-        if host.lower() in (guest.name, str(guest.address)):
-            return guest
+    matching = [guest for guest in guests if host.lower() in (guest.name, str(guest.address))]
+    if matching:  # of a guest's two addresses, prefer one whose hub is there
+        lost_nets = [accepted.subnet for accepted in status.subnets if accepted.gateway is None]
+        return min(matching, key=lambda guest: covers(lost_nets, guest.address))
 
     if any(host in (entry.name, entry.address) for entry in read_guest_list().guests or ()):
         raise CommandError(f"{Name(host)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")

@@ -75,7 +75,7 @@ def read_details(status: NodeStatus | PublicStatus, daemon: Daemon) -> Details:
         from wesher.common.policy.policy import Policy  # noqa: PLC0415
 
         policy = Policy.of(daemon.settings.recall_all())
-        admitted = abbreviate_list([guest.name for guest in policy.select_admitted(policy.guests)])
+        admitted = abbreviate_list(sorted({guest.name for guest in policy.select_admitted(policy.guests)}))
     return Details(access_rules, admitted, _describe_approval(status, daemon), list(_review_subnets(status)))
 
 

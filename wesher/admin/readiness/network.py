@@ -370,7 +370,7 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
 
     node_names = dict.fromkeys([start.pinned.node_name, *start.known_names])
     policy = Policy.of_options(start.options)
-    sources: list[Source] = [*map(FromNode, node_names), *(FromGuest(guest.name) for guest in policy.guests)]
+    sources: list[Source] = [*map(FromNode, node_names), *map(FromGuest, sorted(policy.guest_names))]
     for grant, admitted in policy.group_by_grant(sources):
         if admitted:
             yield ok(f"{grant} applies to {abbreviate_list([escape_name(source.name) for source in admitted])}")

@@ -1,4 +1,7 @@
-"""The guests of the mesh file, as the nodes that admit them know them: by a name for the rules, and an address."""
+"""The guests of the mesh file, as the nodes that admit them know them: by a name for the rules, and an address.
+
+A guest with two hubs has an address behind each, and is listed once for each of them.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,8 @@ from privhelper.addressing import Network
 from privhelper.options import AccessRule
 
 MAX_GUESTS: Final = 1000
-"""With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB in one variable."""
+"""A guest with two hubs counts twice. With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB
+in one variable."""
 
 GUESTS_INTERFACE: Final = "wesher-guests"
 
@@ -35,17 +39,16 @@ class GuestAddress(NamedTuple):
 
 def parse_guests(text: str) -> tuple[GuestAddress, ...]:
     """Parse the setting `anna-mac=172.27.80.214,bob-phone=172.27.81.9`, which may be empty. Raises ValueError for a
-    malformed entry, a duplicate name or address, or more than MAX_GUESTS."""
+    malformed entry, a duplicate address, or more than MAX_GUESTS."""
     if not text:
         return ()
     guests = tuple(_parse_guest(part.strip()) for part in text.split(","))
     if len(guests) > MAX_GUESTS:
         raise ValueError(f"{len(guests)} guests are too many; list at most {MAX_GUESTS}")
 
-    names = {guest.name for guest in guests}
     addresses = {guest.address for guest in guests}
-    if len(names) < len(guests) or len(addresses) < len(guests):
-        raise ValueError("two guests have the same name or address; list each only once")
+    if len(addresses) < len(guests):
+        raise ValueError("two guests have the same address; list each address only once")
     return guests
 
 

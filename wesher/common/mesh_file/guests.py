@@ -12,6 +12,12 @@
     names = true                             hub1 answers its DNS queries
     exit = true                              and carries its Internet traffic, which implies names
     expires = 2027-01-11T17:00:00Z           from then on, hub1 drops its packets
+    second-hub = "hub2"                      optional: a second tunnel, to which the user switches if hub1 is down
+    second-public-key = "..."
+    second-address = "10.63.4.9"
+
+Each of a guest's tunnels has a key of its own, because nobody but the device has the first private key, and so a QR
+code for the second could not repeat it. Everything else in the section holds for both.
 
 The serving node doesn't masquerade them, so that each destination can apply its own rules to a guest's own address.
 """
@@ -32,7 +38,10 @@ from wesher.common.config.options import Contact, parse_shared_contact, parse_su
 from wesher.common.mesh_file.syntax import NEWER_WESHER
 
 SERVING_KEYS: Final = ("guest-net", "guest-endpoint", "guest-key")
-GUEST_KEYS: Final = ("guest-of", "public-key", "address", "names", "exit", "expires")
+FIRST_TUNNEL_KEYS: Final = ("guest-of", "public-key", "address")
+SECOND_TUNNEL_KEYS: Final = ("second-hub", "second-public-key", "second-address")
+TUNNEL_KEYS: Final = (FIRST_TUNNEL_KEYS, SECOND_TUNNEL_KEYS)
+GUEST_KEYS: Final = (*FIRST_TUNNEL_KEYS, "names", "exit", "expires", *SECOND_TUNNEL_KEYS)
 
 DEFAULT_GUEST_PORT: Final = 51821
 
@@ -57,33 +66,53 @@ class GuestNet(NamedTuple):
         return f"{text}, key {encode_key(self.key)}" if self.key else text
 
 
-class GuestEntry(NamedTuple):
-    """A guest's section. `via` is the serving node, as the file spells it."""
+class Tunnel(NamedTuple):
+    """One of a guest's ways into the mesh. `via` is the hub, as the file spells it."""
 
     via: str
     public_key: bytes
     address: IPv4Address
+
+    def to_values(self) -> tuple[str, str, str]:
+        """Return the values for either of the TUNNEL_KEYS."""
+        return self.via, encode_key(self.public_key), str(self.address)
+
+
+class GuestEntry(NamedTuple):
+    """A guest's section. It has one or two `tunnels`, each to another hub."""
+
+    tunnels: tuple[Tunnel, ...]
     has_names: bool = False
     has_exit: bool = False
     expires_at: int | None = None
 
+    @property
+    def hubs(self) -> list[str]:
+        return [tunnel.via for tunnel in self.tunnels]
+
+    def get_tunnel(self, hub: str) -> Tunnel:
+        """Return the tunnel to one of the `hubs`."""
+        return self.tunnels[self.hubs.index(hub)]
+
     def __str__(self) -> str:
-        text = f"{self.address} via {self.via}"
+        first, *others = self.tunnels
+        text = f"{first.address} via {first.via}"
         if self.has_exit:
             text += " with an exit"
         elif self.has_names:
             text += " with names"
         if self.expires_at is not None:
             text += f" until {expiry.format_expiry(self.expires_at)}"
-        return f"{text}, key {encode_key(self.public_key)}"
+        text += f", key {encode_key(first.public_key)}"
+        for tunnel in others:
+            text += f"; also {tunnel.address} via {tunnel.via}, key {encode_key(tunnel.public_key)}"
+        return text
 
     def to_section(self) -> dict[str, object]:
         """Return the keys and values with which the mesh file describes this guest."""
-        section: dict[str, object] = {
-            "guest-of": self.via,
-            "public-key": encode_key(self.public_key),
-            "address": str(self.address),
-        }
+        section: dict[str, object] = {}
+        for keys, tunnel in zip(TUNNEL_KEYS, self.tunnels, strict=False):
+            section.update(zip(keys, tunnel.to_values(), strict=True))
         if self.has_exit:
             section["exit"] = True
         elif self.has_names:
@@ -194,22 +223,29 @@ def read_guest_sections(
     guests: dict[str, GuestEntry] = {}
     # Each public key and each address may be used only once, so record who uses it. Nodes that serve guests have keys.
     used_by: dict[object, str] = {guest_net.key: node for node, guest_net in nets.items() if guest_net.key}
+    tunnel_count = 0
     for name, table in tables.items():
         with locate(name):
             check_guest_name(name)
             if name in other_titles or "ssh" in table:  # only a node has a login
                 raise ValueError(f"{name} cannot be both a guest and a node")
-            if len(guests) == MAX_GUESTS:
-                raise ValueError(f"a mesh can have at most {MAX_GUESTS} guests")
 
         guest = _read_guest(name, table, nets, locate)
         guests[name] = guest
 
-        for key, value in (("public-key", guest.public_key), ("address", guest.address)):
-            first_user = used_by.setdefault(value, name)  # this guest, unless the value is already in use
-            with locate(name, key):
-                if first_user != name:
-                    raise ValueError(f"{name} and {first_user} have the same {key}")
+        tunnel_count += len(guest.tunnels)
+        with locate(name):
+            if tunnel_count > MAX_GUESTS:
+                raise ValueError(f"a mesh can have at most {MAX_GUESTS} guests, and one with two hubs counts twice")
+
+        for (_, key_key, address_key), tunnel in zip(TUNNEL_KEYS, guest.tunnels, strict=False):
+            for key, value in ((key_key, tunnel.public_key), (address_key, tunnel.address)):
+                with locate(name, key):
+                    if used_by.get(value) == name:
+                        raise ValueError(f"both tunnels of {name} have the same key; have the device make another")
+                    if value in used_by:
+                        raise ValueError(f"{name} and {used_by[value]} have the same {key.removeprefix('second-')}")
+                used_by[value] = name
     return guests
 
 
@@ -224,28 +260,42 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
                 )
             if key in ("names", "exit") and not isinstance(value, bool):
                 raise ValueError(f"{key} must be true or false, without quotes")
+            if key == "guest-of" and isinstance(value, list):
+                raise ValueError("guest-of is one node; for a second, run: wesher-owner guest add-hub --help")
 
-    with locate(name, "guest-of"):
-        typed_via = _take_text(table, "guest-of")
-        via = typed_via if typed_via in nets else {node.lower(): node for node in nets}.get(typed_via.lower())
-        if via is None:
-            raise ValueError(f"{typed_via!r} is not a node with a guest-net and a guest-endpoint")
-    with locate(name, "public-key"):
-        public_key = parse_guest_key(_take_text(table, "public-key"))
-    with locate(name, "address"):
-        address = _parse_address(_take_text(table, "address"), nets[via].net)
+    tunnels = [_read_tunnel(name, table, FIRST_TUNNEL_KEYS, nets, locate)]
+    if not table.keys().isdisjoint(SECOND_TUNNEL_KEYS):
+        with locate(name, "second-hub"):
+            if str(table.get("second-hub")).lower() == tunnels[0].via.lower():
+                raise ValueError(f"{name} is a guest of {tunnels[0].via} already; second-hub must be another node")
+        tunnels.append(_read_tunnel(name, table, SECOND_TUNNEL_KEYS, nets, locate))
     with locate(name, "expires"):
         expires_at = expiry.from_datetime(table["expires"]) if "expires" in table else None
 
     has_exit = table.get("exit", False)
     return GuestEntry(
-        via=via,
-        public_key=public_key,
-        address=address,
+        tunnels=tuple(tunnels),
         has_names=has_exit or table.get("names", False),
         has_exit=has_exit,
         expires_at=expires_at,
     )
+
+
+def _read_tunnel(
+    name: str, table: dict[str, Any], keys: tuple[str, str, str], nets: Mapping[str, GuestNet], locate: Locate
+) -> Tunnel:
+    """Return the tunnel that these `keys` of the section `name` describe. Raises ValueError for the first mistake."""
+    hub_key, key_key, address_key = keys
+    with locate(name, hub_key):
+        typed_via = _take_text(table, hub_key)
+        via = typed_via if typed_via in nets else {node.lower(): node for node in nets}.get(typed_via.lower())
+        if via is None:
+            raise ValueError(f"{typed_via!r} is not a node with a guest-net and a guest-endpoint")
+    with locate(name, key_key):
+        public_key = parse_guest_key(_take_text(table, key_key))
+    with locate(name, address_key):
+        address = _parse_address(_take_text(table, address_key), nets[via].net)
+    return Tunnel(via, public_key, address)
 
 
 def _parse_address(text: str, net: IPv4Network) -> IPv4Address:

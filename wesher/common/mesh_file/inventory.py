@@ -44,6 +44,7 @@ from wesher.common.mesh_file.guests import (
     GuestEntry,
     GuestNet,
     Locate,
+    Tunnel,
     is_guest_section,
     read_guest_sections,
     take_guest_nets,
@@ -165,9 +166,27 @@ class Inventory:
     guest_nets: Mapping[str, GuestNet] = field(default_factory=dict)  # by the serving node
     guests: Mapping[str, GuestEntry] = field(default_factory=dict)
 
+    @cached_property
+    def tunnels(self) -> Sequence[tuple[str, Tunnel]]:
+        """The tunnels of all guests, each with its guest's name."""
+        return [(name, tunnel) for name, guest in self.guests.items() for tunnel in guest.tunnels]
+
+    @cached_property
+    def guests_by_address(self) -> Mapping[Address, str]:
+        return {tunnel.address: name for name, tunnel in self.tunnels}
+
+    @cached_property
+    def hubs_by_address(self) -> Mapping[Address, str]:
+        """The hub behind which each of the guests' addresses lies."""
+        return {tunnel.address: tunnel.via for _, tunnel in self.tunnels}
+
+    @cached_property
+    def guests_by_key(self) -> Mapping[bytes, str]:
+        return {tunnel.public_key: name for name, tunnel in self.tunnels}
+
     @property
     def guest_addresses(self) -> list[GuestAddress]:
-        return sorted(GuestAddress(name, guest.address) for name, guest in self.guests.items())
+        return sorted(GuestAddress(name, tunnel.address) for name, tunnel in self.tunnels)
 
     @property
     def serving_keys(self) -> set[bytes]:
@@ -180,8 +199,8 @@ class Inventory:
     @cached_property
     def _guests_by_hub(self) -> Mapping[str, Mapping[str, GuestEntry]]:
         guests_by_hub: dict[str, dict[str, GuestEntry]] = {}
-        for name, guest in self.guests.items():
-            guests_by_hub.setdefault(guest.via, {})[name] = guest
+        for name, tunnel in self.tunnels:
+            guests_by_hub.setdefault(tunnel.via, {})[name] = self.guests[name]
         return guests_by_hub
 
     @property

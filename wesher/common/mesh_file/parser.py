@@ -198,15 +198,17 @@ class MeshFile:
     @cached_property
     def _admit_guests(self) -> Callable[[str], tuple[str, set[str]]]:
         """Given a value of `allow`, return the value of `guests` that goes with it, and the nodes that serve those."""
-        addresses = self.inventory.guest_addresses
-        texts = {guest.name: str(guest) for guest in addresses}
+        texts: dict[str, list[str]] = {}
+        for guest in self.inventory.guest_addresses:
+            texts.setdefault(guest.name, []).append(str(guest))
         guest_names = NameIndex(texts)
 
         @cache  # most nodes share their rules with others
         def admit(allow: str) -> tuple[str, set[str]]:
             name_lists = {grant.names for grant in Policy.parse(allow).grants}
             names = sorted(set().union(*map(guest_names.select, name_lists)))
-            return ",".join(texts[name] for name in names), {self.inventory.guests[name].via for name in names}
+            hubs = {hub for name in names for hub in self.inventory.guests[name].hubs}
+            return ",".join(text for name in names for text in texts[name]), hubs
 
         return admit
 

@@ -47,7 +47,7 @@ class Policy:
     """The four settings that decide what a node lets in, and what follows from them.
 
     rules      `allow`. Without any, the node doesn't filter.
-    guests     `guests`: the names by which the node knows the guests' addresses
+    guests     `guests`: the names by which the node knows the guests' addresses. A guest with two hubs has two.
     subnets    `routes`: where the node forwards to, as a gateway
     accepted   `accept-routes`: the subnets that it reaches through other nodes, and from which it takes packets
     """
@@ -91,6 +91,10 @@ class Policy:
     @cached_property
     def guests_by_address(self) -> Mapping[Address, str]:
         return {guest.address: guest.name for guest in self.guests}
+
+    @property
+    def has_guest_with_two_hubs(self) -> bool:
+        return len(self.guest_names) < len(self.guests)
 
     @cached_property
     def guest_nets(self) -> Sequence[Network]:
@@ -317,10 +321,10 @@ class Policy:
                 gains.append(Grant(tuple(names), Target(ports, grant.target.destination)))
         return gains
 
-    def list_guest_gains(self, since: Policy) -> dict[Target, list[str]]:
+    def list_guest_gains(self, since: Policy) -> dict[Target, list[GuestAddress]]:
         """Return what this policy opens to its guests and the earlier one didn't, each with the guests that gain it.
 
-        A guest that is new, or has a new address, gains all that the rules give its name.
+        A guest that is new, or has a new address, gains at that address all that the rules give its name.
         """
         known_guests = set(since.guests)
         have_rules_changed = since.rules != self.rules
@@ -334,7 +338,7 @@ class Policy:
                     targets.append(Target(ports, target.destination))
             return list(dict.fromkeys(targets))
 
-        names_by_target: dict[Target, list[str]] = {}
+        guests_by_target: dict[Target, list[GuestAddress]] = {}
         for guest in self.guests:
             source = FromGuest(guest.name)
             is_new = guest not in known_guests
@@ -342,8 +346,8 @@ class Policy:
                 continue
             earlier_access = None if is_new else since._find_access(source)
             for target in list_gained_targets(self._find_access(source), earlier_access):
-                names_by_target.setdefault(target, []).append(guest.name)
-        return names_by_target
+                guests_by_target.setdefault(target, []).append(guest)
+        return guests_by_target
 
     def turns_filtering_off(self, since: Policy) -> bool:
         """Return whether the change from the earlier policy removes the last rule, or opens every port to every node.

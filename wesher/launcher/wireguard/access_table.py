@@ -213,9 +213,15 @@ class _Admissions(NamedTuple):
 
 def _compile(pinned: Pinned, policy: Policy) -> _Admissions:
     """Return the policy's grants to nodes, and to the guests of other nodes."""
-    addresses = {guest.name: guest.address for guest in policy.guests if policy.accepts(guest.address)}
+    addresses: dict[str, list[Address]] = {}  # a guest has one for each of its hubs
+    for guest in policy.guests:
+        if policy.accepts(guest.address):
+            addresses.setdefault(guest.name, []).append(guest.address)
+
     admitted_guests = list(map(tuple, policy.list_admitted_guests(NameIndex(addresses))))
-    members = {names: [addresses[name] for name in names] for names in set(admitted_guests) if names}
+    members = {}
+    for names in set(admitted_guests) - {()}:
+        members[names] = [address for name in names for address in addresses[name]]
     set_names = {names: name_guest_set(guests) for names, guests in members.items()}
 
     guest_openings = []

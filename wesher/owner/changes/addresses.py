@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
@@ -18,9 +18,11 @@ networks."""
 _PREFIX_LENGTH: Final = 22  # no address is used twice, so there must be room for years of lost phones
 
 
-def list_free_nets(file: MeshFile, hub: str, facts: Mapping[str, Facts]) -> list[IPv4Network]:
+def list_free_nets(
+    file: MeshFile, hub: str, facts: Mapping[str, Facts], reserved: Collection[Network]
+) -> list[IPv4Network]:
     """Return the private networks that nothing in the mesh uses, for the guests of a new `hub`. They come from the
-    first of the `_POOLS` that has room.
+    first of the `_POOLS` that has room. The `reserved` ones count as used.
 
     If an interrupted run has already given the hub one of them, only that one is returned. Any other network that the
     hub reports is ignored, so that it can't make us choose one outside the pools.
@@ -29,6 +31,7 @@ def list_free_nets(file: MeshFile, hub: str, facts: Mapping[str, Facts]) -> list
     hub_net = interface.net if interface else None
 
     used_nets: set[Network] = {served.net for served in file.inventory.guest_nets.values()}
+    used_nets.update(reserved)
     if file.inventory.net:
         used_nets.add(file.inventory.net)
     for pattern in file.patterns:
@@ -50,7 +53,7 @@ def list_free_nets(file: MeshFile, hub: str, facts: Mapping[str, Facts]) -> list
 def list_free_addresses(net: IPv4Network, inventory: Inventory, facts: Mapping[str, Facts]) -> list[IPv4Address]:
     """Return the addresses in `net` that no guest has ever had, as far as the file and the nodes know."""
     taken: set[Address | None] = {net[1]}  # the hub's own
-    taken.update(entry.address for entry in inventory.guests.values())
+    taken.update(inventory.guests_by_address)
     for node in facts.values():
         taken.update(node.retired.addresses)  # those that no guest may have again
         taken.update(guest.address for guest in node.guests)

@@ -14,7 +14,7 @@ from wesher.common.policy.narrowing import leaves_open, narrow
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts
 from wesher.owner.changes.lockout import Lockout, LockoutGuard
-from wesher.owner.changes.nodes import NodeChange, is_too_old_for
+from wesher.owner.changes.nodes import NodeChange
 
 
 class Closure(NamedTuple):
@@ -43,7 +43,7 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
     enforceable = guard.keep_guests(node, wanted)
 
     # A node that knows no protocols in rules keeps such a port for both, if it has it open now.
-    if is_too_old_for(node, Policy.of(wanted)):
+    if Policy.of(wanted).names_protocols and not node.knows_protocols:
         enforceable = enforceable.with_values({"allow": Policy.of(enforceable).without_protocols().format_rules()})
 
     closing_values = narrow(present, enforceable)

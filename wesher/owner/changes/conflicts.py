@@ -29,7 +29,7 @@ def check_guests(
     A `HubChange` compares the guests that a node serves (`facts`) with those that the file gives it (`wanted`).
     `chosen` has one for each node that the command applies to, and `changing` has only the ones that differ.
     """
-    for hub in sorted({entry.via for entry in file.inventory.guests.values()}.difference(fleet.own.logins)):
+    for hub in sorted({tunnel.via for _, tunnel in file.inventory.tunnels}.difference(fleet.own.logins)):
         yield warning(f"you have no login for {hub}, so its guests were neither checked nor changed")
 
     # A guest's name can clash with that of any member that is in the mesh, or may come back by itself.
@@ -79,20 +79,21 @@ def _list_taken_identities(file: MeshFile, fleet: Fleet, node_names: Collection[
     served_by_address = {(hub, guest.address): guest for hub, guest in reversed(fleet.guests)}
     served_keys = {(hub, guest.public_key) for hub, guest in fleet.guests}
 
-    for name, entry in file.inventory.guests.items():
+    for name, tunnel in file.inventory.tunnels:
         other_holder = None
-        if served := served_by_address.get((entry.via, entry.address)):
-            if served.name.raw != name and served.public_key != entry.public_key:
+        if served := served_by_address.get((tunnel.via, tunnel.address)):
+            if served.name.raw != name and served.public_key != tunnel.public_key:
                 other_holder = served.name
-        elif past_guest := fleet.guest_history.find_holder(entry):
+        elif past_guest := fleet.guest_history.find_holder(tunnel):
             other_holder = past_guest.name
         if other_holder:
             yield (
-                f"another guest called {other_holder} has had {entry.address}; give {name} an address that was never "
+                f"another guest called {other_holder} has had {tunnel.address}; give {name} an address that was never "
                 "used"
             )
 
-        is_new_guest = (entry.via, entry.public_key) not in served_keys
+    for name, entry in file.inventory.guests.items():
+        is_new_guest = served_keys.isdisjoint((tunnel.via, tunnel.public_key) for tunnel in entry.tunnels)
         if is_new_guest and name in node_names:
             yield f"the guest {name} would take the rights of the node of that name; rename the guest"
 

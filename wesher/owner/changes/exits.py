@@ -125,7 +125,7 @@ def _strip_rules(exit_filter: ExitFilter) -> set[PublicAddress]:
 
 
 def list_exit_nodes(file: MeshFile) -> list[str]:
-    return list(dict.fromkeys(entry.via for entry in file.inventory.guests.values() if entry.has_exit))
+    return list(dict.fromkeys(hub for entry in file.inventory.guests.values() if entry.has_exit for hub in entry.hubs))
 
 
 def list_exit_warnings(file: MeshFile, fleet: Fleet) -> Iterator[Finding]:
@@ -162,7 +162,7 @@ def compare_exits(
 
         # Start from the entries of the hub's present filter. If guests are moving here, add those of the hubs that
         # serve them now, which may know addresses that this one doesn't.
-        guest_keys = {guest.public_key for guest in guests_in_file.values()}
+        guest_keys = {guest.get_tunnel(hub).public_key for guest in guests_in_file.values()}
         present_hubs = [served.via for served in fleet.guests if served.guest.public_key in guest_keys]
         old_entries = []
         for name in dict.fromkeys((hub, *present_hubs)):

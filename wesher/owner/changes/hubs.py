@@ -17,7 +17,7 @@ from typing import NamedTuple
 from privhelper.options import intersect
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import choose_earlier, describe_term, has_expired, is_extended
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import FromGuest
@@ -103,7 +103,7 @@ class HubChange:
     @property
     def missing(self) -> list[Guest]:
         """The guests that the node serves for the file, and whose keys are no longer in it."""
-        keys = {entry.public_key for entry in self.inventory.guests.values()}
+        keys = self.inventory.guests_by_key
         return [guest for guest in self.facts.guests if guest.is_from_file and guest.public_key not in keys]
 
     @cached_property
@@ -182,10 +182,10 @@ class HubChange:
             yield GuestChange(self.node, str(guest.name), f"is cut off, with the key {_show_key(guest)}")
 
         served_by_key = {guest.public_key: guest for guest in self.facts.guests}
-        for name, entry in self.inventory.guests.items():
-            old = served_by_key.get(entry.public_key)
-            if old is not None and old.is_from_file and entry.via != self.node:
-                yield from self._describe_move(old, name, entry)
+        for name, tunnel in self.inventory.tunnels:
+            old = served_by_key.get(tunnel.public_key)
+            if old is not None and old.is_from_file and tunnel.via != self.node:
+                yield from self._describe_move(old, name, tunnel)
 
         for new in self.wanted.guests:
             old = served_by_key.get(new.public_key)
@@ -194,15 +194,14 @@ class HubChange:
             else:
                 yield from self._describe_update(old, new)
 
-    def _describe_move(self, old: Guest, name: str, entry: GuestEntry) -> Iterator[GuestChange]:
-        """Yield the lines of a plan for a guest that this node serves, and that the file gives to another hub.
-
-        `name` and `entry` are the guest's name and section in the file, and `entry.via` is its new hub.
-        """
-        needs_new_config = not self._keeps_configuration(old, name)  # whether the app on the device must be edited
-        yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=needs_new_config)
-        if old.expires_at != entry.expires_at:
-            yield GuestChange(self.node, name, _describe_new_expiry(old, to_guest(name, entry)))
+    def _describe_move(self, old: Guest, name: str, tunnel: Tunnel) -> Iterator[GuestChange]:
+        """Yield the lines of a plan for a guest that this node serves, and whose `tunnel` the file leads to another
+        hub. `name` is the guest's name in the file."""
+        needs_new_config = not self._keeps_configuration(old, name, tunnel.via)
+        yield GuestChange(self.node, name, f"moves to {tunnel.via}", needs_new_config=needs_new_config)
+        new = to_guest(name, self.inventory.guests[name], tunnel)
+        if old.expires_at != new.expires_at:
+            yield GuestChange(self.node, name, _describe_new_expiry(old, new))
 
     def _describe_admission(self, new: Guest, *, is_returning: bool) -> GuestChange:
         """Return the line of a plan for a guest that the node doesn't serve yet.
@@ -226,17 +225,17 @@ class HubChange:
         # With an `expiry_problem`, such as a wrong clock, the node can't be relied on to end the access by itself.
         if self._should_have_expired(old, new) and self.expiry_problem:
             yield GuestChange(self.node, name, "should have expired, and is cut off")
-        for target in describe_new_subnets(self.file, name, old.reach, new.reach):  # "port 22 of 10.1.0.0/24"
+        for target in describe_new_subnets(self.file, name, self.node, old.reach, new.reach):
             yield GuestChange(self.node, name, f"gains {target}")
 
-    def _keeps_configuration(self, old: Guest, name: str) -> bool:
+    def _keeps_configuration(self, old: Guest, name: str, new_hub: str) -> bool:
         """Return whether a guest that moves to another hub can keep the configuration on its device.
 
         That requires the new hub to be this node's `heir`, which takes over its guest-key. The heir must also serve the
         same network and port, and nothing else may change for the device. `name` is the guest's name in the file.
         """
         interface = self.facts.guest_interface
-        if interface is None or self.heir != self.inventory.guests[name].via:
+        if interface is None or self.heir != new_hub:
             return False
         request = self._request_of_heir
         if (interface.net, interface.port) != (request.net, request.port):

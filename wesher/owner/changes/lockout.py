@@ -95,8 +95,8 @@ class LockoutGuard:
             if guest is None or guest in wanted.guests or self._may_cut_off(guest.name, path):
                 continue
 
-            # Put the guest back, in place of any entry that has taken its name or its address.
-            others = [other for other in wanted.guests if other.name != guest.name and other.address != guest.address]
+            # Put the guest back, in place of any entry that has taken its address.
+            others = [other for other in wanted.guests if other.address != guest.address]
             wanted = wanted.with_values({"guests": describe_value((*others, guest))})
 
             # A setting that would lose its route to the guest keeps its whole present value.
@@ -135,7 +135,7 @@ class LockoutGuard:
                 paths = [path._replace(source=guest.address) for path in self.fleet.login_paths]
 
             name = guest.name.raw
-            new_name = self._guest_names_in_file.get(guest.address, name)  # the file may rename the guest
+            new_name = self._inventory.guests_by_address.get(guest.address, name)  # the file may rename the guest
             for path in paths:
                 bypasses_exit = covers(guest.reach, path.target)  # the target is in the mesh, or in one of its subnets
                 if bypasses_exit or self._may_cut_off(name, path):
@@ -160,10 +160,6 @@ class LockoutGuard:
             return {}
         signed = pool_statements(self.fleet.running.values(), self._inventory.owner_keys, self._inventory.net)
         return {certificate.address: certificate.name for certificate in Statements(signed).certificates}
-
-    @cached_property
-    def _guest_names_in_file(self) -> Mapping[Address, str]:
-        return {entry.address: name for name, entry in self._inventory.guests.items()}
 
     @cached_property
     def _paths_by_target(self) -> Mapping[Address, Sequence[LoginPath]]:
@@ -199,7 +195,7 @@ class LockoutGuard:
 
         They may give the source's present name (`source`), its address, or a guest's new name in the mesh file.
         """
-        names = {source, str(path.source), self._guest_names_in_file.get(path.source, source)}
+        names = {source, str(path.source), self._inventory.guests_by_address.get(path.source, source)}
         return not names.isdisjoint(self.cut_off)
 
     def _is_overlay_address(self, address: Address) -> bool:
@@ -222,7 +218,7 @@ class LockoutGuard:
 
         # It may come from another hub's guest. Prefer the name under which the node admits that guest today.
         admitted_guests = Policy.of(node.saved_settings).guests_by_address
-        return admitted_guests.get(path.source) or self._guest_names_in_file.get(path.source, "")
+        return admitted_guests.get(path.source) or self._inventory.guests_by_address.get(path.source, "")
 
     def _may_go_to_or_through(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node itself, or may go through it into one of its subnets."""

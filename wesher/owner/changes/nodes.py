@@ -8,6 +8,7 @@ from functools import cached_property
 
 from privhelper.addressing import Network
 from wesher.common.config.changes import Change
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.settings import Settings
 from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.policy import Policy
@@ -51,7 +52,7 @@ class NodeChange:
         return self.after.list_gains(since=self.before)
 
     @property
-    def guest_gains(self) -> dict[Target, list[str]]:
+    def guest_gains(self) -> dict[Target, list[GuestAddress]]:
         return self.after.list_guest_gains(since=self.before)
 
     @property
@@ -73,6 +74,14 @@ class NodeChange:
         return bool(self.after.guests) and not self.before.guests and self.after.is_wide_open
 
 
-def is_too_old_for(node: Facts, policy: Policy) -> bool:
-    """Return whether the node's release can't enforce these rules."""
-    return policy.names_protocols and not node.knows_protocols
+def find_missing_feature(node: Facts, policy: Policy) -> str:
+    """Return the words for something in the policy that the node's release can't enforce, or "" if there is nothing."""
+    if policy.names_protocols and not node.knows_protocols:
+        return "a rule that names a protocol, such as 53/udp"
+    if policy.has_guest_with_two_hubs and not node.knows_second_hubs:
+        return "a guest with two hubs"
+    return ""
+
+
+def describe_too_old(name: str, feature: str) -> str:
+    return f"its wesher is too old for {feature}; first run: wesher-owner upgrade {name} FILE"

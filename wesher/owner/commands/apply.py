@@ -9,6 +9,7 @@ from wesher.owner import terminal
 from wesher.owner.changes.plan import Scope
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.rollout.rollout import Rollout
+from wesher.owner.survey.confirmations import Confirmations
 from wesher.owner.survey.endpoints import verify_endpoints
 from wesher.owner.views.plan import conclude, plan_to_json
 
@@ -43,6 +44,7 @@ def apply_file(
             nodes_losing_their_rules = rollout.confirm(may_open, yes=yes)
             rollout.carry_out(nodes_losing_their_rules)
             rollout.keys.keep_copies(file.inventory, rollout.facts)  # back up the hubs' guest-keys on this computer
+            Confirmations(project.key, file.inventory).settle(rollout.facts)
 
             rollout.show_members(on_stderr=as_json)
             rollout.require_match()

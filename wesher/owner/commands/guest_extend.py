@@ -17,7 +17,8 @@ from wesher.owner.rollout.rollout import Rollout
 def extend_guest(project: Project, name: str, expires_at: int, *, is_file_only: bool, yes: bool) -> None:
     """Let a guest's access last until `expires_at`, even if it has expired. Its device needs no change.
 
-    Raises CommandError if that would end its access sooner, if the user declines, or if its hub fails.
+    Raises CommandError if that would end its access sooner, if the user declines, or if a hub fails. Its other
+    hub then has the new expiry all the same.
     """
     before = project.read_trusted()
     entry = before.inventory.guests.get(name)
@@ -38,8 +39,9 @@ def extend_guest(project: Project, name: str, expires_at: int, *, is_file_only: 
         return
 
     with project.open_session() as session:
-        rollout = Rollout.prepare_edit(project, session, before, after, outdated={entry.via: [name]})
-        session.require([entry.via], "nothing was changed")
+        rollout = Rollout.prepare_edit(project, session, before, after, outdated={hub: [name] for hub in entry.hubs})
+        if all(hub in session.failures for hub in entry.hubs):
+            session.require(entry.hubs, "nothing was changed")
         opened_nodes = rollout.confirm(may_open=(), yes=yes)
 
         # The file comes first, so that `apply` finishes an interrupted run instead of undoing it.

@@ -66,7 +66,7 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         else:
             terminal.warn(f"no old key of {node} is known, so none is retired")
         if devices:
-            terminal.say(f"These devices cannot connect until they have been edited: {devices}")
+            terminal.say(f"These devices cannot connect to {node} until they have been edited: {devices}")
 
         # Ask the user. There is only a plan to show if the hub has answered.
         opened_nodes = []  # those whose filtering the plan turns off
@@ -119,7 +119,7 @@ def _list_old_keys(inventory: Inventory, node: str, facts: Mapping[str, Facts]) 
         keys.append(file_key)
 
     interface = facts[node].guest_interface if node in facts else None
-    keys_in_file = inventory.serving_keys | {entry.public_key for entry in inventory.guests.values()}
+    keys_in_file = inventory.serving_keys.union(inventory.guests_by_key)
     if interface is not None and interface.public_key not in keys_in_file:
         keys.append(interface.public_key)
     return keys

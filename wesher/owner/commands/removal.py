@@ -71,7 +71,13 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
                 project.edit(partial(Editor.drop_login, name=name))
             project.forget_login(name)
 
-            if stranded := list(project.trust_file.read().list_guests_of(name)):
+            guests = project.trust_file.read().list_guests_of(name)
+            if switching := [guest for guest, entry in guests.items() if len(entry.tunnels) > 1]:
+                terminal.show(
+                    f"These guests must switch to their other tunnel, since {name} can read what they send to it: "
+                    f"{abbreviate_list(switching)}"
+                )
+            if stranded := [guest for guest in guests if guest not in switching]:
                 terminal.show(
                     f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
                     f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to "
@@ -125,7 +131,8 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     trusted = project.trust_file.read()
     targets = Targets.parse(words, inventory, trusted)
 
-    guests_of_removed_hubs = [name for name, entry in inventory.guests.items() if entry.via in targets.node_words]
+    removed_nodes = set(targets.node_words)
+    guests_of_removed_hubs = [name for name, entry in inventory.guests.items() if removed_nodes.issuperset(entry.hubs)]
     if guests_of_removed_hubs:
         targets = targets.with_guests(guests_of_removed_hubs)
         terminal.say(
@@ -133,10 +140,13 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
             "another node, as described in docs/guides/phones.md#when-the-hub-is-gone in wesher's source."
         )
     guests = [name for name in inventory.guests if matches(targets.guests, name)]
+    losing_a_tunnel = [name for name, tunnel in inventory.tunnels if tunnel.via in removed_nodes and name not in guests]
+    if losing_a_tunnel:
+        terminal.say(f"These guests keep only the tunnel to their other hub: {abbreviate_list(losing_a_tunnel)}")
     expected_file = _predict_file(project, targets.node_words, guests)
 
     note = f"This also updates {project.path}"
-    if guests:
+    if guests or losing_a_tunnel:
         note += ", and the settings of the nodes that admit these guests"
     consent = Consent(yes=yes, regrouped=_list_changed_groups(words, inventory, trusted), note=f"{note}.")
 
@@ -163,7 +173,7 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
         for name in revocation.node_words:
             _drop_node(project, departure, name)
         try:
-            if guests or revocation.guest_revocation.guests:
+            if guests or losing_a_tunnel or revocation.guest_revocation.guests:
                 _tidy_up_after_guests(revocation, file, expected_file, guests, yes=yes)
         finally:  # a device that may still have access matters more than an error in tidying up
             revocation.require_complete()
@@ -266,4 +276,5 @@ def _tidy_up_after_guests(
         rollout.show_members(on_stderr=False)
         rollout.require_match()
 
-    terminal.show(f"No node admits {abbreviate_list(names, 20)} any more. Delete any rules that are now unused.")
+    if names:
+        terminal.show(f"No node admits {abbreviate_list(names, 20)} any more. Delete any rules that are now unused.")

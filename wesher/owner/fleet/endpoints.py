@@ -46,8 +46,16 @@ def report_missing_hub(inventory: Inventory, node: str) -> EndpointCheck:
 
 
 def name_guests(inventory: Inventory, node: str) -> str:
-    """Return a phrase such as "its guest bob-phone", which names the guests that the file assigns to this node."""
-    names = list(inventory.list_guests_of(node))
-    if len(names) == 1:
-        return f"its guest {names[0]}"
-    return f"its guests {abbreviate_list(names)}"
+    """Return a phrase such as "its guest bob-phone" for what is cut off without this hub. The guests that have another
+    hub only lose a tunnel."""
+    guests = inventory.list_guests_of(node)
+    dependent = [name for name, entry in guests.items() if len(entry.tunnels) == 1]
+    others = [name for name, entry in guests.items() if len(entry.tunnels) > 1]
+
+    phrases = []
+    if dependent or not others:
+        noun = "guest" if len(dependent) == 1 else "guests"
+        phrases.append(f"its {noun} {abbreviate_list(dependent)}")
+    if others:
+        phrases.append(f"one of the two tunnels of {abbreviate_list(others)}")
+    return ", and ".join(phrases)

@@ -15,9 +15,10 @@ from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Health, Member, Running
+from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
 from wesher.owner.fleet.endpoints import EndpointCheck
-from wesher.owner.fleet.guest_history import GuestHistory
+from wesher.owner.fleet.guest_history import GuestHistory, UnconfirmedRevocation
 from wesher.owner.fleet.guests import ServedGuest, list_served
 from wesher.owner.fleet.members import MemberState
 from wesher.owner.login_path import LoginPath
@@ -44,6 +45,7 @@ class OwnRecords:
     logins: Collection[str] = ()  # the nodes for which it has one
     revoked_nodes: Collection[str] = ()  # their keys, in base64
     revoked_guests: Collection[bytes] = ()
+    unconfirmed: Collection[UnconfirmedRevocation] = ()  # of guests, by their hubs
     is_owner: bool = False
     guest_keys: Collection[bytes] = ()  # the hubs' public keys, where it has a copy of the private one
 
@@ -159,6 +161,35 @@ class Fleet:
     @cached_property
     def guest_history(self) -> GuestHistory:
         return GuestHistory.pool(self.facts, self.own.revoked_guests)
+
+    @cached_property
+    def sole_hubs(self) -> Mapping[str, str]:
+        """The hub of each of the file's guests that depends on a single one, by the guest's name.
+
+        That includes a guest with two hubs while one of its tunnels is known not to work.
+        """
+        served = {(via, guest.public_key) for via, guest in self.guests}
+        lost_hubs = self.down | {name for name, check in self.endpoints.items() if check.is_failure}
+
+        hubs = {}
+        for name, entry in self.inventory.guests.items():
+            usable_hubs = []
+            for via, public_key, _address in entry.tunnels:
+                is_unserved = via in self.facts and (via, public_key) not in served
+                if not is_unserved and via not in lost_hubs:
+                    usable_hubs.append(via)
+            remaining_hubs = usable_hubs or entry.hubs
+            if len(remaining_hubs) == 1:
+                hubs[name] = remaining_hubs[0]
+        return hubs
+
+    def list_lingering_guests(self, hub: str) -> list[Name]:
+        """Return the revoked guests that this node still serves, or hasn't confirmed to have cut off."""
+        names = {revocation.guest for revocation in self.own.unconfirmed if revocation.hub == hub}
+        if hub in self.facts:
+            revoked_keys = self.guest_history.revoked_keys
+            names.update(guest.name for guest in self.facts[hub].guests if guest.public_key in revoked_keys)
+        return sorted(names)
 
     def is_in_mesh(self, name: str) -> bool:
         """Return whether this node has answered, and not another mesh on its host."""

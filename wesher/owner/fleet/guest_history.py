@@ -10,17 +10,31 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.rpc.protocol import Facts, KnownGuest, RetireGuests
 from wesher.common.wording.text import Name
 
 _MAX_ENTRIES: Final = 4 * MAX_GUESTS
 """A hostile node must not make our work, or the requests to the others, too large."""
+
+
+class UnconfirmedRevocation(NamedTuple):
+    """A guest that the user has revoked, and whose `hub` hasn't been seen to cut off the tunnel with this key."""
+
+    hub: str
+    guest: Name
+    public_key: bytes
+
+    def is_confirmed_by(self, facts: Mapping[str, Facts]) -> bool:
+        node = facts.get(self.hub)
+        if node is None or self.public_key not in node.retired.keys:
+            return False
+        return all(guest.public_key != self.public_key for guest in node.guests)
 
 
 @dataclass(frozen=True)
@@ -58,8 +72,14 @@ class GuestHistory:
         return cls(known=validly_named, revoked_keys=keys, revoked_addresses=addresses, own_keys=own_keys)
 
     def find_witness(self, entry: GuestEntry) -> str:
-        """Return who says that the guest's key or address is revoked, or "" if nobody does."""
-        return self.revoked_keys.get(entry.public_key) or self.revoked_addresses.get(entry.address, "")
+        """Return who says that any of the guest's keys or addresses is revoked, or "" if nobody does.
+
+        One is enough to keep the whole guest out, because whoever has revoked it may not have known of both tunnels.
+        """
+        for tunnel in entry.tunnels:
+            if witness := self.revoked_keys.get(tunnel.public_key) or self.revoked_addresses.get(tunnel.address):
+                return witness
+        return ""
 
     @cached_property
     def _holders_by_address(self) -> dict[Address, list[KnownGuest]]:
@@ -69,11 +89,11 @@ class GuestHistory:
             holders.setdefault(guest.address, []).append(guest)
         return holders
 
-    def find_holder(self, entry: GuestEntry) -> KnownGuest | None:
-        """Return a former guest that has had this guest's address under another key, or None if the address is new or
-        is the guest's own. An address isn't reused, because an offline node would still give it the old rights."""
-        holders = self._holders_by_address.get(entry.address, [])
-        if any(guest.public_key == entry.public_key for guest in holders):
+    def find_holder(self, tunnel: Tunnel) -> KnownGuest | None:
+        """Return a former guest that has had this tunnel's address under another key, or None if the address is new or
+        is the tunnel's own. An address isn't reused, because an offline node would still give it the old rights."""
+        holders = self._holders_by_address.get(tunnel.address, [])
+        if any(guest.public_key == tunnel.public_key for guest in holders):
             return None
         return holders[0] if holders else None
 
@@ -86,8 +106,8 @@ class GuestHistory:
         Every node records the guests in the file. A new or rebuilt hub also gets all that the other nodes remember.
         """
         guests = set()
-        for name, entry in inventory.guests.items():
-            guests.add(KnownGuest(name=Name(name), public_key=entry.public_key, address=entry.address))
+        for name, tunnel in inventory.tunnels:
+            guests.add(KnownGuest(name=Name(name), public_key=tunnel.public_key, address=tunnel.address))
         if node.name.raw in inventory.guest_nets and node.guest_interface is None:
             guests.update(self.known[:_MAX_ENTRIES])
         return list(guests.difference(node.known_guests))
@@ -117,10 +137,8 @@ class GuestHistory:
         guest revoked for good. A new or rebuilt hub needs all the rest. Any other hub only needs the keys of the guests
         that are in its own record.
         """
-        entries = inventory.guests.values()
-        keys_in_file = {entry.public_key for entry in entries} | inventory.serving_keys  # of guests and of hubs
-        keys = self.revoked_keys.keys() - keys_in_file
-        addresses = self.revoked_addresses.keys() - {entry.address for entry in entries}
+        keys = self.revoked_keys.keys() - inventory.guests_by_key.keys() - inventory.serving_keys
+        addresses = self.revoked_addresses.keys() - inventory.guests_by_address.keys()
 
         if node.guest_interface is None:  # it is new or rebuilt, and needs them all
             return RetireGuests(

@@ -50,11 +50,10 @@ def select_guest_routes(file: MeshFile, hub: str) -> dict[str, tuple[Network, ..
 
 
 def describe_new_subnets(
-    file: MeshFile, guest: str, old_routes: Sequence[Network], new_routes: Sequence[Network]
+    file: MeshFile, guest: str, hub: str, old_routes: Sequence[Network], new_routes: Sequence[Network]
 ) -> Iterator[str]:
-    """Yield what a guest can reach in the subnets that its tunnel is about to gain a route to, such as `port 22 of
-    10.1.0.0/24`, for a plan. Both lists of routes start with the overlay net."""
-    hub = file.inventory.guests[guest].via
+    """Yield what a guest can reach in the subnets that its tunnel to `hub` is about to gain a route to, such as
+    `port 22 of 10.1.0.0/24`, for a plan. Both lists of routes start with the overlay net."""
     _overlay_net, *subnets = new_routes
     for subnet in subnets:
         if any(contains(old, subnet) for old in old_routes):
@@ -69,6 +68,7 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
     """Yield a warning wherever the file has only one half of what takes a hub's guests into a subnet: the hub must
     accept the subnet, and a gateway must advertise it."""
     inventory = file.inventory
+    routes_by_hub = {hub: select_guest_routes(file, hub) for hub in inventory.guest_nets}
     for hub in inventory.guest_nets:
         guests = inventory.list_guests_of(hub)
         if not guests:
@@ -89,14 +89,22 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
             gateways = list_gateways(file, subnet)
             policies = [file.select_policy(gateway) for gateway in gateways]
             stranded = []
-            for name in guests:
-                if any(_has_rule_into_subnet(policy, name, subnet) for policy in policies):
+            half_stranded = []
+            for name, entry in guests.items():
+                other_routes = [route for other in entry.hubs if other != hub for route in routes_by_hub[other][name]]
+                if subnet in other_routes:
+                    half_stranded.append(name)
+                elif any(_has_rule_into_subnet(policy, name, subnet) for policy in policies):
                     stranded.append(name)
+
+            cause = (
+                f'because {hub} has no route to it; add "{subnet}={name_gateways(file, subnet)}" to accept-routes in '
+                f"the section of {hub}"
+            )
             if stranded:
-                yield (
-                    f"the rules open {subnet} to {abbreviate_list(stranded)} in vain, because {hub} has no route to "
-                    f'it; add "{subnet}={name_gateways(file, subnet)}" to accept-routes in the section of {hub}'
-                )
+                yield f"the rules open {subnet} to {abbreviate_list(stranded)} in vain, {cause}"
+            if half_stranded:
+                yield f"only one of the two tunnels of {abbreviate_list(half_stranded)} leads to {subnet}, {cause}"
 
 
 def _has_rule_into_subnet(policy: Policy, guest: str, subnet: Network) -> bool:

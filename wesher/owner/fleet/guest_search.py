@@ -19,11 +19,12 @@ from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.rpc.protocol import Facts, Guest, RetireGuests
 from wesher.owner.fleet import census
 from wesher.owner.fleet.guest_history import GuestHistory
-from wesher.owner.fleet.guests import ServedGuest, to_guest
+from wesher.owner.fleet.guests import ServedGuest, list_in_file
 
 
 def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
-    """Return the guests that match the patterns, each with the node that serves it or last did, or "" if unknown.
+    """Return the guests that match the patterns, each with the node that serves it or last did, or "" if unknown. A
+    guest with two hubs is returned once for each.
 
     Besides the file's guests, this finds those that only the nodes know: guests that were added by hand, or by a
     colleague whose commit we lack, or that are cut off.
@@ -31,7 +32,7 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
     Guests whose revocation is finished are left out. But if that goes for all matching guests, as when the command is
     repeated, they are all returned.
     """
-    in_file = [ServedGuest(entry.via, to_guest(name, entry)) for name, entry in inventory.guests.items()]
+    in_file = list_in_file(inventory)
     current = [*_list_reported(facts), *in_file]
 
     # A later entry for the same device replaces an earlier one, so the file overrides what a node says.
@@ -39,6 +40,13 @@ def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Coll
     for served in (*_search_history(inventory, facts, patterns), *current):
         if matches(patterns, served.guest.name.raw):
             by_device[served.via, served.guest.public_key, served.guest.address] = served
+
+    # After an interrupted change of name, the patterns may only match what one of a guest's two hubs calls it.
+    found = {(via, guest.public_key) for via, guest in by_device.values()}
+    found_names = {guest.name for via, guest in in_file if (via, guest.public_key) in found}
+    for via, guest in in_file:
+        if guest.name in found_names and (via, guest.public_key) not in found:
+            by_device[via, guest.public_key, guest.address] = ServedGuest(via, guest)
     guests = sorted(by_device.values(), key=lambda served: served.guest.name)
 
     # A revocation is finished once the guest's node has retired its key, and no longer has a guest with that key.
@@ -103,7 +111,7 @@ def _list_reported(facts: Mapping[str, Facts]) -> list[ServedGuest]:
 
 def _list_credible(inventory: Inventory, facts: Mapping[str, Facts]) -> list[Guest]:
     """Return the guests that exist now: those in the file, and those in the nodes' credible reports."""
-    guests = [to_guest(name, entry) for name, entry in inventory.guests.items()]
+    guests = [served.guest for served in list_in_file(inventory)]
     return guests + [served.guest for served in _list_reported(facts) if _is_in_own_net(served, inventory)]
 
 

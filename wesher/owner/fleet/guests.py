@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts, Guest, ServeGuests
@@ -16,7 +16,7 @@ from wesher.owner.fleet.guest_routes import select_guest_routes
 
 
 class ServedGuest(NamedTuple):
-    """A guest as its serving node, `via`, reports it."""
+    """A guest as its serving node, `via`, reports it. A guest with two hubs is two of these."""
 
     via: str
     guest: Guest
@@ -32,6 +32,13 @@ def list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
     for name, node in facts.items():
         served += [ServedGuest(name, guest) for guest in node.guests]
     return served
+
+
+def list_in_file(inventory: Inventory) -> list[ServedGuest]:
+    """Return the file's guests as their hubs should serve them, but without their `reach`."""
+    return [
+        ServedGuest(tunnel.via, to_guest(name, inventory.guests[name], tunnel)) for name, tunnel in inventory.tunnels
+    ]
 
 
 def drop_guest_nets(subnets: Iterable[Network], inventory: Inventory) -> list[Network]:
@@ -74,20 +81,20 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
     routes = select_guest_routes(file, node)
     guests = []
     for name, entry in inventory.list_guests_of(node).items():
-        guests.append(replace(to_guest(name, entry), reach=routes[name]))
+        guests.append(replace(to_guest(name, entry, entry.get_tunnel(node)), reach=routes[name]))
     guest_net = inventory.guest_nets[node]
     endpoint = guest_net.endpoint
     return ServeGuests(net=guest_net.net, host=endpoint.host, port=endpoint.port, guests=tuple(guests))
 
 
-def to_guest(name: str, entry: GuestEntry) -> Guest:
-    """Return a guest of the file in the form in which a hub is told of it. The caller fills in `reach`, the networks
-    that its tunnel leads to."""
+def to_guest(name: str, entry: GuestEntry, tunnel: Tunnel) -> Guest:
+    """Return a guest of the file in the form in which the hub of this `tunnel` is told of it. The caller fills in
+    `reach`, the networks that the tunnel leads to."""
     return Guest(
         name=Name(name),
         reach=(),
-        address=entry.address,
-        public_key=entry.public_key,
+        address=tunnel.address,
+        public_key=tunnel.public_key,
         has_names=entry.has_names,
         has_exit=entry.has_exit,
         is_from_file=True,

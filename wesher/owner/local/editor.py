@@ -21,7 +21,14 @@ from tomlkit.exceptions import TOMLKitError
 from tomlkit.items import Array
 
 from wesher.common.admission.encoding import encode_key
-from wesher.common.mesh_file.guests import GuestEntry, GuestNet, is_guest_section
+from wesher.common.mesh_file.guests import (
+    FIRST_TUNNEL_KEYS,
+    SECOND_TUNNEL_KEYS,
+    GuestEntry,
+    GuestNet,
+    Tunnel,
+    is_guest_section,
+)
 from wesher.common.mesh_file.inventory import LOGIN_KEYS, OwnerEntry
 from wesher.common.mesh_file.syntax import find_line, list_string_spans, outline
 from wesher.common.output.messages import CommandError
@@ -94,8 +101,11 @@ class Editor:
     def _list_owners(self) -> list[OwnerEntry]:
         return [OwnerEntry.parse(line) for line in self._meant.get("owners", ())]
 
-    def set_value(self, name: str, key: str, value: _Scalar) -> None:
-        """Set a key in a node's section. Add the section if it is missing, and rename it if its case is different."""
+    def set_value(self, name: str, key: str, value: _Scalar, *, below: str = "ssh") -> None:
+        """Set a key in a device's section. Add the section if it is missing, and rename it if its case is different.
+
+        A new key goes `below` that one if the section has it, and otherwise below the header.
+        """
         title = self._find_title(name)
         if title is None:
             self._meant[name] = {key: value}
@@ -109,8 +119,8 @@ class Editor:
             document[title][key] = value
             self.text = document.as_string()
         else:
-            # tomlkit would put a new key below the next section's comment. Put it below `ssh`, or else the header.
-            previous_index = find_line(self.text, title, "ssh") or header_index
+            # tomlkit would put a new key below the next section's comment.
+            previous_index = find_line(self.text, title, below) or header_index
             self._insert(previous_index + 1, tomlkit.dumps({key: value}).rstrip())
 
         if title != name:
@@ -120,17 +130,23 @@ class Editor:
         """Add text at the end, after a blank line. The caller must make the same change in `_meant`."""
         self.text = f"{self.text.rstrip()}\n\n{text}".lstrip()
 
-    def add_guest(self, name: str, entry: GuestEntry, served: GuestNet) -> None:
-        """Add a guest's section. `served` has the guest-key, guest-endpoint and guest-net that all guests of its hub
-        share, which are added to the hub's section if that lacks them."""
-        hub = entry.via
+    def make_hub(self, hub: str, served: GuestNet) -> None:
+        """Add the guest-key, guest-endpoint and guest-net to a node's section, if that lacks them."""
         if served.key and "guest-key" not in self._meant[hub]:
             self.set_value(hub, "guest-key", encode_key(served.key))
         if "guest-net" not in self._meant[hub]:
             self.set_value(hub, "guest-endpoint", str(served.endpoint))
             self.set_value(hub, "guest-net", str(served.net))
+
+    def add_guest(self, name: str, entry: GuestEntry) -> None:
         self._meant[name] = entry.to_section()
         self.append(tomlkit.dumps({name: entry.to_section()}))
+
+    def add_second_tunnel(self, name: str, tunnel: Tunnel) -> None:
+        previous_key = "address"
+        for key, value in zip(SECOND_TUNNEL_KEYS, tunnel.to_values(), strict=True):
+            self.set_value(name, key, value, below=previous_key)
+            previous_key = key
 
     def drop_guests(self, names: Collection[str]) -> None:
         """Remove the sections of these guests. A name whose section isn't a guest's is ignored."""
@@ -155,10 +171,20 @@ class Editor:
         self._drop(name, LOGIN_KEYS)
 
     def drop_node(self, name: str) -> None:
+        """Remove a node's section. If it is one of a guest's two hubs, that guest keeps only its other tunnel."""
+        for title, table in self._meant.items():
+            if not is_guest_section(table) or "second-hub" not in table:
+                continue
+            if table["guest-of"].lower() == name.lower():
+                for first_key, second_key in zip(FIRST_TUNNEL_KEYS, SECOND_TUNNEL_KEYS, strict=True):
+                    self.set_value(title, first_key, table[second_key])
+                self._drop(title, SECOND_TUNNEL_KEYS)
+            elif table["second-hub"].lower() == name.lower():
+                self._drop(title, SECOND_TUNNEL_KEYS)
         self._drop(name, None)
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a section, along with any guest-of that names it. Raises CommandError if `new` exists already."""
+        """Rename a section, also where a guest has it as a hub. Raises CommandError if `new` exists already."""
         if new in self._meant:
             raise CommandError(f"the mesh file already has a section [{new}]; move its keys into [{old}] first")
 
@@ -180,12 +206,13 @@ class Editor:
         self._rename_hub(old, new)
 
     def _rename_hub(self, old: str, new: str) -> None:
-        """Change guest-of from `old` to `new` in every guest's section."""
+        """Change guest-of and second-hub from `old` to `new` in every guest's section."""
         document: Any = tomlkit.parse(self.text)
         for title, table in self._meant.items():
-            if is_guest_section(table) and str(table.get("guest-of")).lower() == old.lower():
-                document[title]["guest-of"] = new
-                table["guest-of"] = new
+            for key in ("guest-of", "second-hub"):
+                if is_guest_section(table) and str(table.get(key)).lower() == old.lower():
+                    document[title][key] = new
+                    table[key] = new
         self.text = document.as_string()
 
     def _drop(self, name: str, keys: Sequence[str] | None) -> None:

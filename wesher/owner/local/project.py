@@ -261,6 +261,16 @@ def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login
     return selected
 
 
+def select_hubs(inventory: Inventory, guest: str, word: str) -> list[str]:
+    """Return the one of a guest's hubs that `word`, the value of --via, names, or all if that is "". Raises
+    CommandError if the guest has no such hub."""
+    hubs = inventory.guests[guest].hubs
+    selected = [hub for hub in hubs if not word or hub.lower() == word.lower()]
+    if not selected:
+        raise CommandError(f"{guest} has no tunnel to {Name(word)}; pass {' or '.join(hubs)} to --via")
+    return selected
+
+
 def expand_word(inventory: Inventory, word: str) -> Sequence[str]:
     """Return the patterns that a name, pattern or group stands for. Raises CommandError if it is none of these."""
     try:

@@ -9,7 +9,8 @@ Groups change too often for that, and a plan shows what they open. But they also
 entry has the members that the user has reviewed or added, and that command asks about any others.
 
 Each entry has a format version of its own (parsing/formats.py). One of format 1 has no `guest-keys` and no expiry for
-its guests, and becomes format 2 when it is next saved.
+its guests, and becomes format 2 when it is next saved. A guest has a seventh field only if it has a second hub, so
+an earlier release can still open an entry without one.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from wesher.common.config.expiry import describe_term, is_extended
 from wesher.common.config.options import Contact
 from wesher.common.config.patterns import NameIndex
 from wesher.common.host.files import read_text, write_file
-from wesher.common.mesh_file.guests import GuestEntry, GuestNet
+from wesher.common.mesh_file.guests import GuestEntry, GuestNet, Tunnel
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint, matches
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.formats import LaterFormat, StoredFile
 
 _T = TypeVar("_T")
 
-_MAX_FIELDS: Final = {"logins": 4, "guest-nets": 2, "guests": 6}
+_MAX_FIELDS: Final = {"logins": 4, "guest-nets": 2, "guests": 7}
 """The length of the lists in these parts of an entry. Any further field is part of what the user has reviewed, so it
 can't be ignored."""
 
@@ -124,8 +125,8 @@ def _format_entry(inventory: Inventory) -> dict[str, Any]:
 
     guests = {}
     for name, guest in inventory.guests.items():
-        public_key = encode_key(guest.public_key)
-        guests[name] = [guest.via, public_key, str(guest.address), guest.has_names, guest.has_exit, guest.expires_at]
+        first, *second = (tunnel.to_values() for tunnel in guest.tunnels)
+        guests[name] = [*first, guest.has_names, guest.has_exit, guest.expires_at, *second]
 
     return {
         "format": StoredFile.TRUST.version,
@@ -154,9 +155,12 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         guest_nets[name] = GuestNet(IPv4Network(net), Contact(host, port), guest_keys.get(name))
 
     guests = {}
-    # `expiry` has one item, or none in format 1.
-    for name, (via, public_key, address, has_names, has_exit, *expiry) in entry["guests"].items():
-        guests[name] = GuestEntry(via, parse_public_key(public_key), IPv4Address(address), has_names, has_exit, *expiry)
+    for name, fields in entry["guests"].items():
+        tunnels = []
+        for via, public_key, address in (fields[:3], *fields[6:]):
+            tunnels.append(Tunnel(via, parse_public_key(public_key), IPv4Address(address)))
+        has_names, has_exit, *expiry = fields[3:6]  # format 1 has no expiry
+        guests[name] = GuestEntry(tuple(tunnels), has_names, has_exit, *expiry)
 
     return Inventory(
         net=ip_network(entry["overlay-net"]) if entry["overlay-net"] else None,
@@ -192,21 +196,22 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]
     yield from _compare("guests of", trusted.guest_nets, found.guest_nets)
     yield from _list_moved_keys(trusted, found)
     yield from _compare("guest", trusted.guests, found.guests)
-    yield from _list_extensions(trusted.guests, found.guests)
+    yield from _list_extensions(trusted, found)
 
 
-def _list_extensions(old: Mapping[str, GuestEntry], new: Mapping[str, GuestEntry]) -> Iterator[Difference]:
+def _list_extensions(old: Inventory, new: Inventory) -> Iterator[Difference]:
     """Yield a row for each guest whose access now expires later than before, or no longer at all.
 
     That would be easy to miss in the guest's own row. Guests are matched by key, so that a new name can't hide the
     extension. A guest with a new key is matched by name.
     """
-    by_key = {entry.public_key: entry for entry in old.values()}
-    for name, entry in new.items():
-        former = by_key.get(entry.public_key, old.get(name))
-        if former is not None and is_extended(former.expires_at, entry.expires_at):
-            new_term = f"EXTENDED {describe_term(entry.expires_at)}"
-            yield Difference(f"access of {name}", describe_term(former.expires_at), new_term)
+    for name, entry in new.guests.items():
+        former_names = [old.guests_by_key.get(tunnel.public_key, name) for tunnel in entry.tunnels]
+        former_expiries = [old.guests[former].expires_at for former in former_names if former in old.guests]
+        for expires_at in dict.fromkeys(former_expiries):
+            if is_extended(expires_at, entry.expires_at):
+                new_term = f"EXTENDED {describe_term(entry.expires_at)}"
+                yield Difference(f"access of {name}", describe_term(expires_at), new_term)
 
 
 def _list_moved_keys(old: Inventory, new: Inventory) -> Iterator[Difference]:

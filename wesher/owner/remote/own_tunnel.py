@@ -8,6 +8,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from typing import Final
 
+from privhelper.addressing import Address
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.owner.remote import paths
 from wesher.owner.remote.ssh import Host
@@ -22,14 +23,15 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
     This computer may be a guest with its exit switched on, so that its internet traffic goes through its hub. Its DNS
     queries may then fail too, so we only look up an address if ssh was able to (`is_resolved`).
     """
-    guest = _find_own_guest(inventory, _ON_THE_INTERNET)
-    if guest is None:  # no exit is switched on
+    own_address = _find_own_address(inventory, _ON_THE_INTERNET)
+    if own_address is None:  # no exit is switched on
         return ""
     if not host.uses_ssh:
         return ""
 
     first_hop = host.route[-1].configuration.get("hostname", "")  # the jump host nearest to us, or else the host
-    hub = inventory.guests[guest].via
+    guest = inventory.guests_by_address[own_address]
+    hub = inventory.hubs_by_address[own_address]
 
     # With the first hop's address, we may be able to rule the exit out, or to blame it for certain.
     addresses = paths.look_up(first_hop) if is_resolved else ()
@@ -37,7 +39,7 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
     if ipv4_addresses:
         address = ipv4_addresses[0]
         is_overlay_address = inventory.net is not None and address in inventory.net
-        if is_overlay_address or _find_own_guest(inventory, address) != guest:  # the login doesn't take the exit
+        if is_overlay_address or _find_own_address(inventory, address) != own_address:  # the login takes no exit
             return ""
 
         # The exit is certainly to blame if the first hop is the hub itself, where it leads to no ssh port.
@@ -55,13 +57,10 @@ def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> 
     )
 
 
-def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
-    """Return the name of the guest as which this computer would send packets to `target`, or None if they wouldn't go
+def _find_own_address(inventory: Inventory, target: IPv4Address) -> Address | None:
+    """Return the guest's address from which this computer would send packets to `target`, or None if they wouldn't go
     through a guest's tunnel."""
     if not inventory.guests:
         return None
     source = paths.find_source_address(target)
-    for name, entry in inventory.guests.items():
-        if entry.address == source:
-            return name
-    return None
+    return source if source in inventory.guests_by_address else None

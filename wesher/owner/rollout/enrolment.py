@@ -23,7 +23,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.exits import list_exit_nodes
 from wesher.owner.changes.hubs import list_drift
-from wesher.owner.changes.nodes import NodeChange, is_too_old_for
+from wesher.owner.changes.nodes import NodeChange, find_missing_feature
 from wesher.owner.changes.plan import Scope
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, write_logins
@@ -126,8 +126,8 @@ class Enrolment:
         require_current_owners(mesh_nodes, inventory)
         for name in new_hosts:
             host_facts = self.hosts[name]
-            if host_facts and is_too_old_for(host_facts, self.file.select_policy(name)):
-                raise CommandError(f"{name} has a wesher that is too old for its rules; install this release there")
+            if host_facts and (feature := find_missing_feature(host_facts, self.file.select_policy(name))):
+                raise CommandError(f"{name} has a wesher that is too old for {feature}; install this release there")
         if not self.founder:  # an existing mesh needs a node that accepts our signatures
             signing.check_is_obeyed(mesh_nodes.values())
 

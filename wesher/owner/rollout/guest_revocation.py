@@ -1,8 +1,9 @@
 """The part of `revoke` and `remove` that concerns guests. It takes no signature and no agent, only root's login.
 
-A guest's serving node, or *hub* (`via` in the code), cuts the guest off. Every node *retires* the guest's key and
-address, which means that it records them as revoked for good. This computer records the key too, in case no node
-answers. If the hub doesn't answer, the other nodes stop admitting the guest instead.
+A guest's serving node, or *hub* (`via` in the code), cuts the guest off, and a guest with two hubs needs both to do
+that. Every node *retires* the guest's keys and addresses, which means that it records them as revoked for good. This
+computer records the keys too, in case no node answers. If a hub doesn't answer, the other nodes stop admitting the
+guest instead.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from wesher.owner.changes.closing import leave_out_guests
 from wesher.owner.changes.lockout import LockoutGuard
 from wesher.owner.fleet import census
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.guest_history import UnconfirmedRevocation
 from wesher.owner.fleet.guest_search import make_retirement
 from wesher.owner.fleet.guests import ServedGuest
 from wesher.owner.local.editor import Editor
@@ -33,6 +35,7 @@ from wesher.owner.local.project import Project
 from wesher.owner.remote.session import Session, check_mesh
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 from wesher.owner.rollout.closing import Closing, describe_outcome
+from wesher.owner.survey.confirmations import Confirmations
 from wesher.owner.survey.survey import add_paths
 
 
@@ -69,17 +72,27 @@ class GuestRevocation:
             except CommandError:
                 terminal.warn(f"cannot write {owner_key.path}.signed, so only the nodes will remember this")
 
+            confirmations = Confirmations(owner_key, self.inventory)
+            expected = self._list_expected(retirement)
+            confirmed_earlier = confirmations.expect(expected.values())
+
             confirmed = self._retire(retirement)
+            confirmations.confirm(revocation for revocation in expected.values() if revocation.hub in confirmed)
             self._report(confirmed)
             self._warn_of_former_hubs(confirmed)
 
-            unconfirmed = [served for served in self.guests if not self._is_confirmed(served, confirmed)]
+            # By the time that one of a guest's hubs is back for a repeat, the other may be down.
+            unconfirmed = []
+            for served in self.guests:
+                is_finished = served.via not in self.facts and expected.get(served) in confirmed_earlier
+                if not is_finished and not self._is_confirmed(served, confirmed):
+                    unconfirmed.append(served)
             if unconfirmed:
                 self._stop_admitting(retirement.addresses, cut_off)
 
         # The file may also have one of the keys under another name.
         names = self.list_names()
-        names.update(name for name, entry in self.inventory.guests.items() if entry.public_key in retirement.keys)
+        names.update(name for key, name in self.inventory.guests_by_key.items() if key in retirement.keys)
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             self.project.edit(partial(Editor.drop_guests, names=names))
         return unconfirmed
@@ -112,6 +125,15 @@ class GuestRevocation:
             if path and path.source == guest.address:
                 warnings.append(f"warning: according to {via}, your own login there comes from {guest.name}")
         return warnings
+
+    def _list_expected(self, retirement: RetireGuests) -> dict[ServedGuest, UnconfirmedRevocation]:
+        """Return the confirmation that each guest needs from its hub, if that is one of the file's hubs."""
+        expected = {}
+        for served in self.guests:
+            via, guest = served
+            if via in self.inventory.guest_nets and guest.public_key and guest.public_key in retirement.keys:
+                expected[served] = UnconfirmedRevocation(via, guest.name, guest.public_key)
+        return expected
 
     def _retire(self, retirement: RetireGuests) -> list[str]:
         """Have the nodes record the guests as revoked, and return the nodes that have confirmed it.

@@ -49,10 +49,8 @@ class Outage:
         sources, as guests' names or as addresses, whose logins the user has agreed to lose.
         """
         lost_nodes = {node.name for node in self.nodes}
-        guest_names: dict[Address, str] = {entry.address: name for name, entry in self.inventory.guests.items()}
-
         for node, path in paths.items():
-            source = guest_names.get(path.source, str(path.source))
+            source = self.inventory.guests_by_address.get(path.source, str(path.source))
             is_allowed = source in cut_off or str(path.source) in cut_off
             if self.cuts(path) and node not in lost_nodes and not is_allowed:
                 raise CommandError(
@@ -65,7 +63,7 @@ class Outage:
         if address in self.guest_addresses or self._is_lost_node(address):
             return True
         lost_nodes = {node.name for node in self.nodes}
-        return any(entry.address == address and entry.via in lost_nodes for entry in self.inventory.guests.values())
+        return self.inventory.hubs_by_address.get(address) in lost_nodes
 
     def _is_lost_node(self, address: Address) -> bool:
         """Return whether this is an overlay address that may belong to a revoked node, or to a node that has joined

@@ -208,7 +208,7 @@ class Revocation:
 
     def _is_login_from_its_guest(self, host: Host) -> bool:
         """Return whether this computer is one of the node's guests, and logs in there through that tunnel."""
-        guest_addresses = {entry.address for entry in self.inventory.list_guests_of(host.name).values()}
+        guest_addresses = {address for address, hub in self.inventory.hubs_by_address.items() if hub == host.name}
         return bool(guest_addresses) and any(path.source in guest_addresses for path in host.list_paths())
 
     def _choose_guests(self) -> list[ServedGuest]:
@@ -400,7 +400,7 @@ class Revocation:
         self.failed_agents = [name for name in self.staying_nodes if self._has_agent_failed(name)]
 
         # The revoked machine may also run a WireGuard app as a guest, so remind the user of the guests that remain.
-        served_names = [guest.name for _, guest in list_served(self.facts)]
+        served_names = dict.fromkeys(guest.name for _, guest in list_served(self.facts))
         guests = [name for name in served_names if not matches(self.targets.guests, name.raw)]
         if guests:
             terminal.show(

@@ -31,6 +31,7 @@ from wesher.owner.changes import steps
 from wesher.owner.changes.plan import Plan, Scope
 from wesher.owner.fleet.census import describe_unlisted
 from wesher.owner.fleet.drift import predict_settings
+from wesher.owner.fleet.guests import list_in_file
 from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
@@ -137,7 +138,9 @@ class Rollout:
         new_guests = new.inventory.guests
         all_guests = {**old_guests, **new_guests}
         edited_guests = [name for name in all_guests if old_guests.get(name) != new_guests.get(name)]
-        affected_hubs = {all_guests[name].via for name in edited_guests}
+        old_served = set(list_in_file(old.inventory))
+        new_served = set(list_in_file(new.inventory))
+        affected_hubs = {served.via for served in old_served ^ new_served}
         edited_guests += {name for names in outdated.values() for name in names}  # this run finishes their removal
 
         def is_affected(node: str) -> bool:
@@ -146,8 +149,9 @@ class Rollout:
 
         selection = select_affected(new.inventory, is_affected)
 
-        # If adding a guest fails, the rollout just stops. If removing one fails, it must still take access away.
-        is_addition = any(name not in old_guests for name in new_guests)
+        # If adding a guest or a tunnel fails, the rollout just stops. If removing one fails, it must still take access
+        # away.
+        is_addition = any(key not in old.inventory.guests_by_key for key in new.inventory.guests_by_key)
         scope = Scope(cut_off=cut_off, edited_guests=edited_guests, may_fall_back=not is_addition)
         return cls.prepare(project, session, new, selection, scope, known_facts)
 

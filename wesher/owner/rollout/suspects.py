@@ -22,7 +22,7 @@ def list_suspects(
     patterns = list(guest_patterns)
     for name, guest in inventory.guests.items():
         if matches(patterns, name):
-            suspects.append(Suspect(name, hosts=[str(guest.address)]))
+            suspects.append(Suspect(name, hosts=[str(tunnel.address) for tunnel in guest.tunnels]))
     return suspects
 
 

@@ -7,6 +7,8 @@ The nodes know this too, but they may be compromised. Each line is one decision:
     signed PREFIX* RANGE KEY   a token
     revoked KEY
     revoked-guest KEY          no signature goes with this, and the guest's node may have missed it
+    unconfirmed HUB GUEST KEY  so this hub has yet to confirm that it has cut off the guest
+    confirmed HUB KEY          and now it has
     replacing KEY KEY          a node that tries a new name or address is going to revoke one of these
     at HOST[:PORT] KEY         where the user has said, with --at, that other hosts reach this node
 
@@ -49,6 +51,8 @@ class OwnerRecord:
     ranges: dict[str, Network] = field(default_factory=dict)  # by the key of a token, including the revoked ones
     replacements: list[tuple[str, str]] = field(default_factory=list)  # an old key and a new one
     revoked_guests: set[str] = field(default_factory=set)
+    unconfirmed: dict[tuple[str, str], str] = field(default_factory=dict)  # the guest's name, by hub and key
+    confirmed: set[tuple[str, str]] = field(default_factory=set)  # a hub and a key
     contacts: dict[str, str] = field(default_factory=dict)  # the last value of --at, by the node's key
 
     def find_contact(self, key: str) -> str:
@@ -75,6 +79,13 @@ class OwnerRecord:
         """Take note of the decision on one line of the file, or ignore the line if it doesn't parse."""
         if guest := re.fullmatch(f"revoked-guest ({_KEY})", line):
             self.revoked_guests.add(guest[1])
+            return
+        if request := re.fullmatch(f"unconfirmed ([!-~]+) ([!-~]+) ({_KEY})", line):
+            self.unconfirmed[request[1], request[3]] = request[2]
+            return
+        if answer := re.fullmatch(f"confirmed ([!-~]+) ({_KEY})", line):
+            self.unconfirmed.pop((answer[1], answer[2]), None)
+            self.confirmed.add((answer[1], answer[2]))
             return
         if contact := re.fullmatch(f"at ([!-~]+) ({_KEY})", line):
             self.contacts[contact[2]] = contact[1]

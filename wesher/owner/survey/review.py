@@ -12,7 +12,7 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
 from wesher.common.rpc import protocol
-from wesher.owner.changes.nodes import NodeChange, is_too_old_for
+from wesher.owner.changes.nodes import NodeChange, describe_too_old, find_missing_feature
 from wesher.owner.changes.plan import IDLE_ASSERTION, Plan, Scope, diff
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import Session
@@ -70,14 +70,6 @@ def make_plan(
     return plan
 
 
-def describe_too_old(name: str) -> str:
-    """Return the error for a node whose release can't enforce the rules that the file has for it."""
-    return (
-        "its wesher is too old for a rule that names a protocol, such as 53/udp; first run: "
-        f"wesher-owner upgrade {name} FILE"
-    )
-
-
 def review(session: Session, plan: Plan) -> Plan:
     """Have the nodes check their new settings, and return the plan with their answers.
 
@@ -90,8 +82,9 @@ def review(session: Session, plan: Plan) -> Plan:
         # owners, since a host may otherwise get its settings before it joins.
         if name in fleet.outsiders and fleet.inventory.owners and name not in session.failures:
             session.add_failure(name, HostError(fleet.outsiders[name]))
-        if is_too_old_for(fleet.facts[name], plan.file.select_policy(name)) and name not in session.failures:
-            session.add_failure(name, HostError(describe_too_old(name)))
+        feature = find_missing_feature(fleet.facts[name], plan.file.select_policy(name))
+        if feature and name not in session.failures:
+            session.add_failure(name, HostError(describe_too_old(name, feature)))
     for name, lockouts in plan.lockouts.items():
         session.add_failure(name, HostError(*dict.fromkeys(map(str, lockouts))))
 

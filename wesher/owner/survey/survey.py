@@ -25,6 +25,7 @@ from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote import paths
 from wesher.owner.remote.session import Session, check_mesh, read_facts, require_running
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
+from wesher.owner.survey.confirmations import Confirmations
 from wesher.owner.survey.endpoints import check_endpoints
 from wesher.owner.survey.inquiry import check_members
 from wesher.owner.views.members import quote_unsigned
@@ -115,7 +116,7 @@ def survey(
     return Fleet(
         file=file,
         now=clock.wall(),
-        own=_read_own_records(project, inventory),
+        own=_read_own_records(project, inventory, facts),
         chosen=selection.chosen,
         facts=facts,
         failures={name: error.lines for name, error in session.failures.items()},
@@ -125,7 +126,7 @@ def survey(
     )
 
 
-def _read_own_records(project: Project, inventory: Inventory) -> OwnRecords:
+def _read_own_records(project: Project, inventory: Inventory, facts: Mapping[str, Facts]) -> OwnRecords:
     """Return what this computer has on record about the mesh: its logins, the user's revocations, and its copies of the
     hubs' keys."""
     copies = KeyCopies.find(project.key, inventory)
@@ -133,6 +134,7 @@ def _read_own_records(project: Project, inventory: Inventory) -> OwnRecords:
         logins=list_logins(inventory).keys(),
         revoked_nodes=project.list_revoked_nodes(inventory),
         revoked_guests=project.list_revoked_guests(inventory),
+        unconfirmed=Confirmations(project.key, inventory).settle(facts),
         is_owner=copies is not None,
         guest_keys=[key for key in inventory.serving_keys if copies and copies.has(key)],
     )

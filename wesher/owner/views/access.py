@@ -360,6 +360,7 @@ class AccessView:
         filtering = [destination for destination in self._destinations if not destination.policy.is_wide_open]
         filtering_names = [name for destination in filtering for name in destination.names]
         notes = [*self._exits.list_notes(filtering_names, self._fleet.inventory), *self._list_guest_notes()]
+        notes = list(dict.fromkeys(notes))  # both of a guest's hubs report its expiry
         if notes:
             parts += ["", *notes]
         return parts

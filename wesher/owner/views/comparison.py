@@ -48,27 +48,28 @@ def compare_resets(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
 def compare_guest_routes(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
     """Yield a row for each change to the routes in the guests' apps, and then a row for each new access to a subnet.
 
-    Guests with the same change share a row. Only the guests that are in both files are compared, and one that was
-    renamed is recognised by its key.
+    Guests with the same change share a row. Only the tunnels that are in both files are compared. They are recognised
+    by their key, or else by their guest's name and their hub.
     """
     old_routes = _select_all_routes(old)
     new_routes = _select_all_routes(new)
-    old_names_by_key = {entry.public_key: name for name, entry in old.inventory.guests.items()}
+    old_routes_by_key = {tunnel.public_key: old_routes[tunnel.via][name] for name, tunnel in old.inventory.tunnels}
 
     guests_by_route_change: dict[tuple[str, str], list[str]] = {}
     guests_by_new_access: dict[str, list[str]] = {}
-    for name, entry in new.inventory.guests.items():
-        old_name = old_names_by_key.get(entry.public_key, name)
-        before = old_routes.get(old_name)
-        after = new_routes[name]
+    for name, tunnel in new.inventory.tunnels:
+        before = old_routes_by_key.get(tunnel.public_key) or old_routes.get(tunnel.via, {}).get(name)
+        after = new_routes[tunnel.via][name]
         if before is None or before == after:  # it is new, or unchanged
             continue
 
+        entry = new.inventory.guests[name]
+        label = name if len(entry.tunnels) == 1 else f"{name} (via {tunnel.via})"
         if set(before) != set(after) and not entry.has_exit:  # a guest with an exit node routes everything anyway
             route_change = _format_networks(before), _format_networks(after)
-            guests_by_route_change.setdefault(route_change, []).append(name)
-        for new_access in describe_new_subnets(new, name, before, after):
-            guests_by_new_access.setdefault(new_access, []).append(name)
+            guests_by_route_change.setdefault(route_change, []).append(label)
+        for new_access in describe_new_subnets(new, name, tunnel.via, before, after):
+            guests_by_new_access.setdefault(new_access, []).append(label)
 
     for (old_text, new_text), names in guests_by_route_change.items():
         yield Difference(f"routes to edit on {', '.join(names)}", old_text, new_text)
@@ -76,12 +77,9 @@ def compare_guest_routes(old: MeshFile, new: MeshFile) -> Iterator[Difference]:
         yield Difference(f"access of {', '.join(names)}", "-", f"opens {new_access}")
 
 
-def _select_all_routes(file: MeshFile) -> dict[str, tuple[Network, ...]]:
-    """Return the networks that each of the file's guests should send through its tunnel, by the guest's name."""
-    routes: dict[str, tuple[Network, ...]] = {}
-    for hub in file.inventory.guest_nets:
-        routes |= select_guest_routes(file, hub)
-    return routes
+def _select_all_routes(file: MeshFile) -> dict[str, dict[str, tuple[Network, ...]]]:
+    """Return the networks that each of the file's guests should send through a tunnel, by hub and then by guest."""
+    return {hub: select_guest_routes(file, hub) for hub in file.inventory.guest_nets}
 
 
 def _format_networks(networks: Sequence[Network]) -> str:

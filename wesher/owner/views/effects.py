@@ -146,12 +146,11 @@ class EffectWording:
 
         A rule for a subnet only takes effect if the guest's hub has a route there, and otherwise gets a "would open".
         """
-        guests = self._inventory.guests
         names_by_gain: dict[tuple[Target, str], list[str]] = {}
-        for target, names in change.guest_gains.items():
-            for name in names:
-                if name in guests:
-                    names_by_gain.setdefault((target, guests[name].via), []).append(name)
+        for target, guests in change.guest_gains.items():
+            for name, address in guests:
+                if hub := self._inventory.hubs_by_address.get(address):
+                    names_by_gain.setdefault((target, hub), []).append(name)
 
         for (target, hub), names in names_by_gain.items():
             noun = "guest" if len(names) == 1 else "guests"
@@ -167,7 +166,11 @@ class EffectWording:
             else:
                 yield f"would open {opening}, if {hub} accepted that subnet"
 
-        dropped_names = abbreviate_list(sorted(change.before.guest_names - change.after.guest_names), 20)
+        # A guest that stays may still lose an address, such as that of its second tunnel.
+        dropped = set()
+        for name, address in set(change.before.guests).difference(change.after.guests):
+            dropped.add(f"{name} at {address}" if name in change.after.guest_names else name)
+        dropped_names = abbreviate_list(sorted(dropped), 20)
         if dropped_names and change.after.is_filtering:
             yield f"no longer admits {dropped_names}"
         elif dropped_names:

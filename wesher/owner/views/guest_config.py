@@ -10,21 +10,22 @@ from wesher.common.rpc.protocol import Facts
 from wesher.owner.fleet.guest_routes import select_guest_routes
 
 
-def make_app_settings(file: MeshFile, name: str, private_key: str, hub_key: bytes) -> AppSettings:
-    """Return the configuration of the guest `name`. `private_key` is "" if the device has its own.
+def make_app_settings(file: MeshFile, name: str, hub: str, private_key: str, hub_key: bytes) -> AppSettings:
+    """Return the configuration of the guest `name` for its tunnel to `hub`. `private_key` is "" if the device has
+    its own.
 
     Everything but the keys comes from the mesh file. A hostile hub must not supply any text, because wg-quick runs the
     commands that it finds in a configuration.
     """
     entry = file.inventory.guests[name]
-    guest_net = file.inventory.guest_nets[entry.via]
+    guest_net = file.inventory.guest_nets[hub]
     hub_address = guest_net.net[1]  # it takes the first host address of its guests' network
     return AppSettings(
         private_key=private_key,
-        address=entry.address,
+        address=entry.get_tunnel(hub).address,
         peer_key=encode_key(hub_key),
         endpoint=str(guest_net.endpoint),
-        reach=select_guest_routes(file, entry.via)[name],
+        reach=select_guest_routes(file, hub)[name],
         name_server=hub_address if entry.has_names else None,
         has_exit=entry.has_exit,
     )

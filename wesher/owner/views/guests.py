@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
@@ -13,7 +13,7 @@ import tomlkit
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.patterns import PatternIndex
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.wording.text import Colour, Span, abbreviate_list, format_duration
 from wesher.owner import terminal
 from wesher.owner.changes.hubs import HubChange
@@ -23,9 +23,9 @@ GUEST_HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE", "EXPIRE
 
 
 class GuestReport(NamedTuple):
-    """One guest in `status`, with the fields of --json (docs/reference/json.md).
+    """One guest on one hub in `status`, with the fields of --json (docs/reference/json.md).
 
-    `file` says how the guest compares with the mesh file.
+    `file` says how the guest compares with the mesh file, and `only_hub` whether it depends on this hub alone.
     """
 
     name: str
@@ -36,6 +36,7 @@ class GuestReport(NamedTuple):
     not_seen_s: int | None = None  # without a last handshake, how far back its node remembers
     expires: str | None = None
     expired: bool | None = None  # None unless its node serves it
+    only_hub: bool = False
 
     @property
     def row(self) -> tuple[object, ...]:
@@ -74,7 +75,7 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
     That covers the guests that the hubs serve, and those that are only in the mesh file.
     """
     inventory = fleet.inventory
-    revoked_keys = {key for node in fleet.facts.values() for key in node.retired.keys}
+    revoked_keys = fleet.guest_history.revoked_keys
 
     # Start with the guests that the hubs serve, and compare each with the file.
     reports = []
@@ -101,24 +102,51 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
                 not_seen_s=facts.guest_link_age_s if guest.last_handshake_s is None else None,
                 expires=None if guest.expires_at is None else format_expiry(guest.expires_at),
                 expired=guest.is_expired,
+                only_hub=verdict == "added by hand",
             )
             reports.append(report)
 
     # Add the file's other guests. If a hub hasn't answered, we can't tell whether it serves them.
     served = {(report.name, report.via) for report in reports}
-    for name, entry in inventory.guests.items():
-        if (name, entry.via) not in served:
-            verdict = "not applied" if entry.via in fleet.facts else "unknown"
-            reports.append(GuestReport(name, entry.via, str(entry.address), last_handshake_s=None, file=verdict))
+    for name, tunnel in inventory.tunnels:
+        if (name, tunnel.via) not in served:
+            verdict = "not applied" if tunnel.via in fleet.facts else "unknown"
+            reports.append(GuestReport(name, tunnel.via, str(tunnel.address), last_handshake_s=None, file=verdict))
 
     # Select by the patterns. A guest whose key in the file was revoked is shown as such, whatever its hub serves.
-    revoked_names = {name for name, entry in inventory.guests.items() if entry.public_key in revoked_keys}
+    revoked_names = {name for key, name in inventory.guests_by_key.items() if key in revoked_keys}
     index = PatternIndex([(patterns, True)])  # `find` is then non-empty for any name that matches a pattern
     selected = []
     for report in reports:
-        if index.find(report.name) or index.find(report.via):
-            selected.append(report._replace(file="revoked") if report.name in revoked_names else report)
+        if not index.find(report.name) and not index.find(report.via):
+            continue
+        if report.name in revoked_names:
+            selected.append(report._replace(file="revoked"))
+        elif report.file != "revoked" and fleet.sole_hubs.get(report.name) == report.via:
+            selected.append(report._replace(only_hub=True))
+        else:
+            selected.append(report)
     return sorted(selected, key=lambda report: report.name)
+
+
+def list_dependent_guests(reports: Sequence[GuestReport]) -> dict[str, list[str]]:
+    """Return the names of the guests that depend on a single hub, by that hub."""
+    names_by_hub: dict[str, list[str]] = {}
+    for report in reports:
+        if report.only_hub:
+            names_by_hub.setdefault(report.via, []).append(report.name)
+    return names_by_hub
+
+
+def describe_lingering_guests(fleet: Fleet, hub: str) -> str:
+    """Return the problem of a hub that has missed the revocation of a guest, or "" if it hasn't."""
+    names = fleet.list_lingering_guests(hub)
+    if not names:
+        return ""
+    return (
+        f"it has not confirmed the revocation of {abbreviate_list(names)}, which may STILL have access; once it "
+        "answers, repeat the revocation, or run: wesher-owner apply"
+    )
 
 
 def list_missing_copies(fleet: Fleet) -> Iterator[str]:
@@ -164,7 +192,7 @@ def describe_adoption(hub: HubChange) -> list[terminal.Shown]:
 
     for guest in hub.unlisted:
         if guest.public_key and isinstance(guest.address, IPv4Address):
-            entry = GuestEntry(hub.node, guest.public_key, guest.address, guest.has_names, guest.has_exit)
+            entry = GuestEntry((Tunnel(hub.node, guest.public_key, guest.address),), guest.has_names, guest.has_exit)
             # The node has supplied the name, which may not be valid in the file.
             name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())[:32].lstrip(".-") or "guest"
             lines += ["", *tomlkit.dumps({name: entry.to_section()}).splitlines()]

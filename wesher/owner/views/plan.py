@@ -100,12 +100,16 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
 
     # A guest that is missing from the file is only cut off, which the user shouldn't mistake for a revocation.
     revoked_keys = plan.fleet.guest_history.revoked_keys
-    cut_off = []
+    cut_off = set()
     for hub in plan.hubs.values():
-        cut_off += [guest.name for guest in hub.missing if guest.public_key not in revoked_keys]
+        # One that has only lost its tunnel to this hub still has its section.
+        remaining_elsewhere = inventory.guests.keys() - inventory.list_guests_of(hub.node).keys()
+        for guest in hub.missing:
+            if guest.public_key not in revoked_keys and guest.name.raw not in remaining_elsewhere:
+                cut_off.add(guest.name)
     if cut_off:
         yield (
-            f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
+            f"Putting its section back lets {abbreviate_list(sorted(cut_off))} return. To lock a device out for good, "
             "run: wesher-owner revoke NAME"
         )
 
@@ -129,7 +133,7 @@ def _describe_guests(plan: Plan) -> Iterator[terminal.Shown]:
     # Some changes need a new configuration on the device. One that names no guest affects all guests of its hub.
     # A guest that the command itself adds gets its first configuration, and so has none to edit.
     affected = {change.guest or change.node for change in plan.guest_changes if change.needs_new_config}
-    outdated = [name for name, entry in inventory.guests.items() if name in affected or entry.via in affected]
+    outdated = [name for name, entry in inventory.guests.items() if not affected.isdisjoint((name, *entry.hubs))]
     outdated = [name for name in outdated if name not in plan.scope.edited_guests]
     if outdated:
         yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"

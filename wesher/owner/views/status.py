@@ -24,7 +24,7 @@ from wesher.owner.fleet.endpoints import Result, name_guests
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guests import find_expiry_problem
 from wesher.owner.fleet.members import Verdict
-from wesher.owner.views.guests import GUEST_HEADINGS, GuestReport
+from wesher.owner.views.guests import GUEST_HEADINGS, GuestReport, describe_lingering_guests, list_dependent_guests
 from wesher.owner.views.members import describe_members, members_to_json
 
 _COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
@@ -225,10 +225,15 @@ def blame_causes(fleet: Fleet, report: NodeReport) -> NodeReport:
 
 
 def add_guest_problems(fleet: Fleet, report: NodeReport) -> NodeReport:
-    """Return a hub's report with a further problem or warning if its guests can't connect, or may not be able to.
+    """Return a hub's report with a further problem or warning if its guests can't connect, or may not be able to, or
+    if a revoked one still may.
 
     The report of any other node is returned unchanged.
     """
+    if problem := describe_lingering_guests(fleet, report.name):
+        state = "problem" if report.state in ("ok", "affected") else report.state
+        report = replace(report, state=state, problems=[problem, *report.problems])
+
     check = fleet.endpoints.get(report.name)  # the result of a test handshake with the hub's guest-endpoint
     if check is None:
         return report
@@ -276,6 +281,8 @@ def describe_status(fleet: Fleet, reports: Sequence[NodeReport], guests: Sequenc
     parts += describe_members(fleet, ("STATE", "ADDRESS", "VERSION"), _list_member_cells)
     if guests:
         parts += ["", terminal.Table(GUEST_HEADINGS, [guest.row for guest in guests])]
+    for hub, names in list_dependent_guests(guests).items():
+        parts.append(f"Depending on {hub} alone: {abbreviate_list(names, 20)}")
 
     endpoint_rows = []
     for name, check in fleet.endpoints.items():

@@ -92,3 +92,47 @@ def test_a_guests_name_hides_no_node_from_an_assertion() -> None:
 def test_a_bad_entry_is_an_error_with_its_line(old: str, new: str, line: int) -> None:
     with pytest.raises(ValueError, match=f"^line {line}: "):
         parse_mesh_file(FILE.replace(old, new).encode())
+
+
+SECOND_KEY = encode_key(bytes([3] * 32))
+TWO_HUBS = f"""{FILE}\
+second-hub = "HUB2"
+second-public-key = "{SECOND_KEY}"
+second-address = "172.27.84.10"
+[hub2]
+ssh = "hub2"
+guest-net = "172.27.84.0/22"
+guest-endpoint = "vpn2.example.com"
+allow = ["bob-pc:22"]
+"""
+
+
+def test_a_node_knows_a_guest_with_two_hubs_at_both_addresses_and_takes_each_only_from_its_hub() -> None:
+    file = parse_mesh_file(TWO_HUBS.encode())
+    assert file.select("hub2") == {
+        "WESHER_ALLOW": "bob-pc:22",
+        "WESHER_ROUTES": "172.27.84.0/22",
+        "WESHER_ACCEPT_ROUTES": "172.27.80.0/22=hub1",
+        "WESHER_GUESTS": "bob-pc=172.27.80.10,bob-pc=172.27.84.10",
+    }
+    assert file.select("db1") == parse_mesh_file(FILE.encode()).select("db1")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "line", "cause"),
+    [
+        ('"HUB2"', '"Hub1"', 21, "another node"),
+        ('"HUB2"', '"db1"', 21, "not a node with a guest-net"),
+        ('second-hub = "HUB2"', "", 17, "needs second-hub"),
+        ("second-public-key =", "#", 17, "needs second-public-key"),
+        ("second-address =", "#", 17, "needs second-address"),
+        ("'hub1'", '["hub1", "hub2"]', 18, "add-hub"),
+        (SECOND_KEY, BOBS_KEY, 22, "both tunnels"),
+        (SECOND_KEY, ANNAS_KEY, 22, "anna-mac"),
+        ("172.27.84.10", "172.27.80.11", 23, "from 172.27.84.2"),
+        ('ssh = "hub2"', 'ssh = "hub2"\nsecond-hub = "hub1"', 26, "only a guest"),
+    ],
+)
+def test_a_bad_second_hub_is_an_error_with_its_line(old: str, new: str, line: int, cause: str) -> None:
+    with pytest.raises(ValueError, match=f"^line {line}: .*{cause}"):
+        parse_mesh_file(TWO_HUBS.replace(old, new).encode())

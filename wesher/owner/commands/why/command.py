@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from wesher.common.findings import COLOURS, STEP_LABELS, STEP_STATES, Finding, Severity
@@ -17,21 +17,22 @@ from wesher.owner.local.project import Project
 _UNTESTED_STATUS: Final = CommandError.exit_status
 
 
-def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
-    """Show the steps from `source` to `target`, and the fix for the first broken one.
+def why(project: Project, source: str, target: str, via: str, *, as_json: bool) -> int:
+    """Show the steps from `source` to `target`, and the fix for the first broken one. `via` is the hub
+    through which to test a guest, or "" for the one that it probably uses.
 
     Return the exit status, which is only 0 if the path was seen to be open. Raises CommandError if the arguments are
     invalid, or if the file is invalid or needs a review.
     """
     file = project.read_trusted()
-    arguments = Arguments.parse(file.inventory, source, target)
+    arguments = Arguments.parse(file.inventory, source, target, via)
     with project.open_session() as session:
         witnesses = Witnesses(session, file)  # the nodes that we ask; `meet` logs in to some, and reads their facts
         witnesses.meet(arguments.list_ends(file.inventory))
         if not census.list_running(witnesses.facts):
             # Neither end has answered, so ask all nodes. Any of them can tell us who is in the mesh, and who is down.
             witnesses.meet(list(file.inventory.nodes))
-        question = resolve(arguments, file.inventory, witnesses.list_nodes())
+        question = resolve(arguments, file.inventory, witnesses.list_nodes(), witnesses.facts)
         findings = Walk(witnesses, question).run()
 
     culprit = find_culprit(findings)
@@ -43,6 +44,8 @@ def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
         terminal.show_json({"open": is_open, "steps": steps, "fix": fix, "errors": errors})
     else:
         terminal.show(_tabulate(findings), "", *_conclude(question, culprit, is_open=is_open))
+        if not via:
+            terminal.show(*_mention_other_hub(question, running=census.list_running(witnesses.facts)))
 
     if culprit is not None:
         return ProblemFound.exit_status
@@ -98,3 +101,17 @@ def _conclude(question: Question, culprit: Finding | None, *, is_open: bool) -> 
             "No node can see the device's own routes, DNS or firewall. If it still fails, try the address instead of "
             f"the name, and compare AllowedIPs in its app with: wesher-owner guest config {source}"
         )
+
+
+def _mention_other_hub(question: Question, running: Collection[str]) -> Iterator[str]:
+    """If the source is a guest with two hubs, say which of its tunnels was tested."""
+    if question.guest is None or question.tunnel is None:
+        return
+    hub = question.tunnel.via
+    for other in question.guest.hubs:
+        if other == hub:
+            continue
+        if hub in running and other not in running:
+            yield f"{other} does not answer, so this was the tunnel to {hub}. Switch to that one in the device's app."
+        else:
+            yield f"This was the tunnel to {hub}. To test the other, add: --via {other}"

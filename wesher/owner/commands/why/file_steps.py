@@ -16,7 +16,7 @@ from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.options import describe_value
 from wesher.common.config.ports import Ports
 from wesher.common.findings import Finding, broken, ok, unknown
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.policy import Policy
@@ -29,41 +29,41 @@ from wesher.owner.fleet.guest_routes import name_gateways
 from wesher.owner.fleet.guests import ServedGuest, to_guest
 
 
-def find_served(entry: GuestEntry, hub: Facts) -> Guest | None:
-    """Return the hub's own record of the guest with this `entry` in the file, or None if the hub doesn't serve it for
+def find_served(tunnel: Tunnel, hub: Facts) -> Guest | None:
+    """Return the hub's own record of the guest with this `tunnel` in the file, or None if the hub doesn't serve it for
     the file, with that key and address."""
     for guest in hub.guests:
-        if guest.is_from_file and guest.public_key == entry.public_key and guest.address == entry.address:
+        if guest.is_from_file and guest.public_key == tunnel.public_key and guest.address == tunnel.address:
             return guest
     return None
 
 
-def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts]) -> Finding:
-    """Return the step that says whether the guest `name` is served by its hub, the node that its `entry` names.
+def examine_admission(name: Name, entry: GuestEntry, tunnel: Tunnel, facts: Mapping[str, Facts]) -> Finding:
+    """Return the step that says whether the guest `name` is served by the hub of this `tunnel`.
 
     `facts` are those of all nodes that have answered.
     """
     for node in facts.values():  # any node may know that the guest was revoked
-        if entry.public_key in node.retired.keys or entry.address in node.retired.addresses:
+        if tunnel.public_key in node.retired.keys or tunnel.address in node.retired.addresses:
             return broken(Fault.GUEST_REVOKED(name=name))
 
-    hub = facts.get(entry.via)
+    hub = facts.get(tunnel.via)
     served = None  # the hub's own record of this guest
     if hub is not None:
-        served = find_served(entry, hub)
+        served = find_served(tunnel, hub)
     expiry_step = _examine_expiry(name, entry, served)
     if expiry_step is not None:
         return expiry_step
 
     if hub is None:  # it hasn't answered
-        return unknown(f"{name} is in the mesh file, but only {entry.via} knows whether it serves it")
+        return unknown(f"{name} is in the mesh file, but only {tunnel.via} knows whether it serves it")
     if served is None and hub.guests_problem:
-        return unknown(f"{entry.via} cannot read its guests; see: wesher-owner status {entry.via}")
+        return unknown(f"{tunnel.via} cannot read its guests; see: wesher-owner status {tunnel.via}")
     if served is None or served.name != name:
-        return _not_applied(f"{entry.via} does not serve {name}")
+        return _not_applied(f"{tunnel.via} does not serve {name}")
     if hub.guest_interface is None or not hub.guest_interface.is_up:
-        return _not_applied(f"the guests' interface of {entry.via} is down or incomplete")
-    return ok(f"{entry.via} serves {name} at {entry.address}")
+        return _not_applied(f"the guests' interface of {tunnel.via} is down or incomplete")
+    return ok(f"{tunnel.via} serves {name} at {tunnel.address}")
 
 
 def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Finding | None:
@@ -156,8 +156,8 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
     # node knows that address. `seen_as` is who the node takes the sender for, or None if it accepts no such packets.
     policy = Policy.of(facts.settings_in_force)
     seen_as: Source | None = source
-    if question.guest is not None:
-        served = ServedGuest(question.guest.via, to_guest(source_name, question.guest))
+    if question.guest is not None and question.tunnel is not None:
+        served = ServedGuest(question.tunnel.via, to_guest(source_name, question.guest, question.tunnel))
         seen_as = identify_guest(served, name.raw, policy)
 
     # The first two branches find a broken step. Its fix is to edit the file if that is at fault, or else to apply it.

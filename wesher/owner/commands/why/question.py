@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import parse_port
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.inventory import Inventory, suggest
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.fields import read_address
@@ -17,17 +18,22 @@ from wesher.common.rpc.protocol import Facts, Member
 from wesher.common.wire.endpoint import Endpoint, is_private
 from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
+from wesher.owner.local.project import select_hubs
 
 
 class Arguments(NamedTuple):
-    """What the user has typed, in lower case. `destination` is an address, or else the name of a node."""
+    """What the user has typed, in lower case. `destination` is an address, or else the name of a node.
+
+    `hubs` are those through which to test a guest: the one in --via, or else all that it has.
+    """
 
     source: str
     destination: Address | str
     port: int
+    hubs: Sequence[str] = ()
 
     @classmethod
-    def parse(cls, inventory: Inventory, source: str, target: str) -> Arguments:
+    def parse(cls, inventory: Inventory, source: str, target: str, via: str) -> Arguments:
         """Split and normalize the arguments. Raises CommandError for whatever the file alone shows to be wrong."""
         host, _, port_text = target.lower().rpartition(":")
         if port_text.endswith("/udp"):
@@ -39,16 +45,21 @@ class Arguments(NamedTuple):
         destination = _parse_destination(inventory, host)
         if _belongs_to_guest(inventory, destination):
             raise CommandError(f"{host} belongs to a guest, and nothing can connect to one; name the guest first")
-        return cls(source.lower(), destination, port)
+
+        source = source.lower()
+        if source in inventory.guests:
+            return cls(source, destination, port, select_hubs(inventory, source, via))
+        if via:
+            raise CommandError(f"{Name(source)} is not a guest of the mesh file; leave out --via")
+        return cls(source, destination, port)
 
     def list_ends(self, inventory: Inventory) -> list[str]:
-        """Return the nodes to ask first: the source or its hub, and the destination.
+        """Return the nodes to ask first: the source or its hubs, and the destination.
 
         Only nodes in the file are included, so a destination that was typed as an address is left out.
         """
-        guest = inventory.guests.get(self.source)
-        first_node = guest.via if guest else self.source  # `via` is the guest's hub
-        nodes = [inventory.find_node(first_node), inventory.find_node(str(self.destination))]
+        first_nodes = self.hubs or [self.source]
+        nodes = [inventory.find_node(name) for name in (*first_nodes, str(self.destination))]
         return [node for node in nodes if node]
 
 
@@ -80,19 +91,21 @@ class Question:
     """Can `source` connect to `port` of `destination`?
 
     guest         the source's section, unless it is a node
+    tunnel        that of the guest's tunnels which is tested
     entrance      the first node on the path: the source itself, or the node that serves it
     destination   a node, or the address of a host in a subnet
     """
 
     source: Name
     guest: GuestEntry | None
+    tunnel: Tunnel | None
     entrance: Member
     destination: Member | Address
     port: int
 
     @property
     def source_address(self) -> Address | None:
-        return self.guest.address if self.guest else self.entrance.address
+        return self.tunnel.address if self.tunnel else self.entrance.address
 
     @property
     def target(self) -> str:
@@ -140,14 +153,17 @@ def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Me
     return nodes
 
 
-def resolve(arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Member]) -> Question:
+def resolve(
+    arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Member], facts: Mapping[str, Facts]
+) -> Question:
     """Return the question that the arguments ask, with its ends looked up among the file's guests and the `nodes`.
 
     Raises CommandError if either end is unknown or outside the mesh, or if both are the same node.
     """
     guest = inventory.guests.get(arguments.source)
+    tunnel = _choose_tunnel([guest.get_tunnel(hub) for hub in arguments.hubs], facts) if guest else None
     # The entrance is the first node on the path: a guest's hub, or else the source itself.
-    entrance_name = guest.via.lower() if guest else arguments.source
+    entrance_name = tunnel.via.lower() if tunnel else arguments.source
     entrance = nodes.get(entrance_name)
     if entrance is None:
         fix = _suggest(arguments.source, [*inventory.guests, *nodes]) or "; `wesher-owner status` lists them"
@@ -159,10 +175,26 @@ def resolve(arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Memb
     return Question(
         source=Name(arguments.source) if guest else entrance.name,
         guest=guest,
+        tunnel=tunnel,
         entrance=entrance,
         destination=destination,
         port=arguments.port,
     )
+
+
+def _choose_tunnel(tunnels: Sequence[Tunnel], facts: Mapping[str, Facts]) -> Tunnel:
+    """Return the tunnel that a guest probably uses: of those whose hubs are running, the one with the latest
+    handshake."""
+
+    def rank(tunnel: Tunnel) -> tuple[bool, float]:
+        hub = facts.get(tunnel.via)
+        if hub is None or hub.running is None:
+            return True, math.inf
+        ages_s = {guest.public_key: guest.last_handshake_s for guest in hub.guests}
+        age_s = ages_s.get(tunnel.public_key)
+        return False, math.inf if age_s is None else age_s
+
+    return min(tunnels, key=rank)
 
 
 def find_advertised_subnet(nodes: Iterable[Member], address: Address) -> Network | None:

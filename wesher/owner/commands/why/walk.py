@@ -28,7 +28,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.common.findings import Finding, Severity, broken, ok, unknown
-from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.diagnosis import (
@@ -167,9 +167,9 @@ class Walk:
 
     def run(self) -> list[Finding]:
         """Return all steps of the connection, which can take a minute or two."""
-        if self.question.guest is None:
+        if self.question.guest is None or self.question.tunnel is None:
             return list(self._walk_from_node())
-        return list(self._walk_from_guest(self.question.guest))
+        return list(self._walk_from_guest(self.question.guest, self.question.tunnel))
 
     def _walk_from_node(self) -> Iterator[Finding]:
         """Yield the steps of a connection from a node.
@@ -203,11 +203,11 @@ class Walk:
         yield from self._walk_far_end(leg.end)
         yield from attempts
 
-    def _walk_from_guest(self, guest: GuestEntry) -> Iterator[Finding]:
+    def _walk_from_guest(self, guest: GuestEntry, tunnel: Tunnel) -> Iterator[Finding]:
         """Yield the steps at the hub (the node that serves the guest), across the mesh, and at the far end."""
         question = self.question
         hub = question.entrance.name
-        admission = file_steps.examine_admission(question.source, guest, self.witnesses.facts)
+        admission = file_steps.examine_admission(question.source, guest, tunnel, self.witnesses.facts)
         yield _as_step(hub, "guest", admission)
 
         if self.witnesses.get_running(hub) is None:
@@ -219,7 +219,7 @@ class Walk:
             return
 
         if admission.severity is Severity.OK:  # the hub serves this guest, and its access hasn't expired
-            yield from self._examine_way_to_hub(guest)
+            yield from self._examine_way_to_hub(tunnel)
 
         # The hub only tests the path. If it also tried to connect, its own access rights would apply, not the guest's.
         leg = self._cross_mesh(port=_PATH_ONLY)
@@ -227,7 +227,7 @@ class Walk:
         if leg.end is not None:  # we know which node is at the far end
             yield from self._walk_far_end(leg.end)
 
-    def _examine_way_to_hub(self, guest: GuestEntry) -> Iterator[Finding]:
+    def _examine_way_to_hub(self, tunnel: Tunnel) -> Iterator[Finding]:
         """Have the hub test whether the guest's packets reach it, and whether it forwards the guests' network."""
         question = self.question
         hub = question.entrance.name
@@ -236,7 +236,7 @@ class Walk:
         yield from self.witnesses.ask(hub, "device", request).findings
 
         # The guests' network is a subnet behind the hub, so it is tested like any subnet route.
-        route_to_guest = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
+        route_to_guest = self.witnesses.ask(hub, "serving", ExamineRoute(address=tunnel.address))
         yield _summarize(route_to_guest, "serving", f"{hub} forwards the guests' network")
 
     def _cross_mesh(self, port: int) -> Leg:
@@ -323,8 +323,8 @@ class Walk:
 
         rules = file_steps.examine_rules(witnesses.file, question, far, witnesses.facts.get(far.raw))
         yield _as_step(far, "rules", rules)
-        if question.guest is not None:
-            yield from self._examine_forwarding(question.guest, far)
+        if question.tunnel is not None:
+            yield from self._examine_forwarding(question.tunnel, far)
         if is_running:
             yield from self._examine_running_far_end(far, is_allowed=rules.severity is Severity.OK)
 
@@ -333,11 +333,11 @@ class Walk:
 
         `is_allowed` says whether its access rules allow the connection. If they don't, it has no replies to route.
         """
-        guest = self.question.guest
-        if guest is not None and is_allowed:
+        tunnel = self.question.tunnel
+        if tunnel is not None and is_allowed:
             hub = self.question.entrance.name
             if far != hub:
-                yield self._examine_return_path(guest, far)
+                yield self._examine_return_path(tunnel, far)
         yield from self._examine_firewall(far)
         yield from self._examine_service(far)
 
@@ -350,14 +350,14 @@ class Walk:
         leg = self.witnesses.ask(far, "service", ExamineRoute(address=question.subnet_host, port=question.port))
         return [_summarize(leg, "service", f"{question.target} accepts a connection from {far}")]
 
-    def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
+    def _examine_forwarding(self, tunnel: Tunnel, far: Name) -> Iterator[Finding]:
         """Yield the steps by which the hub (the node that serves the guest) passes the guest's packets on to `far`."""
         hub = self.question.entrance.name
         if self.witnesses.get_running(hub) is None:  # an earlier step has already reported that
             return
 
         # If the destination is in a subnet to which the hub has a route, the hub must let this guest into it.
-        guest_on_hub = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
+        guest_on_hub = file_steps.find_served(tunnel, self.witnesses.facts[hub.raw])
         address = self.question.subnet_host
         if guest_on_hub is not None and address is not None:
             subnet = self.witnesses.get_policy(hub).find_route(address)
@@ -368,10 +368,10 @@ class Walk:
         if far != hub:  # if the hub is itself the far end, its firewall is examined later
             yield from self._examine_firewall(hub)
 
-    def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
+    def _examine_return_path(self, tunnel: Tunnel, far: Name) -> Finding:
         """Return the step that says whether the node `far` routes its replies to the guest through the hub."""
         hub = self.question.entrance.name
-        leg = self.witnesses.ask(far, "return path", ExamineRoute(address=guest.address))
+        leg = self.witnesses.ask(far, "return path", ExamineRoute(address=tunnel.address))
         if leg.end not in (None, hub):
             fault = Fault.NOT_APPLIED(difference=f"{far} sends its replies to {leg.end} instead of {hub}")
             return _as_step(far, "return path", broken(fault))
@@ -385,14 +385,14 @@ class Walk:
             return [_as_step(name, "firewall", unknown("not tested because the address of one end is unknown"))]
 
         # If a firewall is in the way, the suggested fix opens it to the source's whole network.
-        guest = question.guest
+        tunnel = question.tunnel
         source_net = running.net
-        if guest is not None:
-            source_net = self.witnesses.file.inventory.guest_nets[guest.via].net
+        if tunnel is not None:
+            source_net = self.witnesses.file.inventory.guest_nets[tunnel.via].net
         request = ExamineFirewall(
             source=question.source_address,
             source_net=source_net,
-            is_own_guest=guest is not None and name == question.entrance.name,  # it arrives on the guests' interface
+            is_own_guest=tunnel is not None and name == question.entrance.name,  # it arrives on the guests' interface
             address=question.address,
             port=question.port,
         )

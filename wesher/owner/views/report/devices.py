@@ -60,6 +60,8 @@ class Path(NamedTuple):
 class Device:
     """A node, or a guest. A guest has its hub as its `server`, and the hub's record of it as `served`.
 
+    A guest with two hubs is a device behind each, since its two tunnels differ in their state, and may in their reach.
+
     `level` sets the device's colour and shape on the page, and `state` says the same in words. Where the page has no
     room for every device, it shows a whole `family` as one. A device's family is the first of its `groups`, or else the
     stem of its name, such as `web*` for web12.
@@ -81,9 +83,12 @@ class Device:
     guests: list[Device] = field(default_factory=list)
     server: Device | None = None
     served: Guest | None = None  # None if only the file has this guest
+    twin: Device | None = None  # the same guest behind its other hub
     notes: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
+        if self.twin:
+            return f"{show_name(self.name)} via {self.server}"
         return show_name(self.name)
 
     @property
@@ -134,6 +139,7 @@ class Mesh:
         self.guests: list[Device] = []
         for node in self.nodes.values():
             self.guests += self._add_guests(node)
+        self.guest_count = len(self.guests) - self._pair_twins()
 
         self.families = group_by(self.devices, lambda device: device.family)
         self.up = [node for node in self.nodes.values() if not node.is_down]
@@ -257,10 +263,22 @@ class Mesh:
                     # Somebody has added it on the node by hand. The file's groups don't apply, even if its name fits.
                     guest.groups.clear()
             else:
-                guest.address = file_guests[name].address
+                guest.address = file_guests[name].get_tunnel(node.name).address
             self._set_guest_state(guest, node, is_in_file=name in file_guests)
             node.guests.append(guest)
             yield guest
+
+    def _pair_twins(self) -> int:
+        """Link the two devices of each guest that the file gives two hubs, and return the number of such guests."""
+        devices = {(guest.name, node.name): guest for node in self.nodes.values() for guest in node.guests}
+        pair_count = 0
+        for name, entry in self.inventory.guests.items():
+            pair = [devices[name, hub] for hub in entry.hubs if (name, hub) in devices]
+            if len(pair) == 2:
+                first, second = pair
+                first.twin, second.twin = second, first
+                pair_count += 1
+        return pair_count
 
     def _set_guest_state(self, guest: Device, server: Device, *, is_in_file: bool) -> None:
         """Give a guest its level, state and notes, from what its hub (`server`) reports.
