@@ -78,8 +78,8 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
         Guest(
             name=Name(guest_name),
             reach=(NET, OFFICE),
-            address=guest.address,
-            public_key=guest.public_key,
+            address=guest.get_tunnel(name).address,
+            public_key=guest.get_tunnel(name).public_key,
             is_from_file=True,
             last_handshake_s=n % 2 * 9000,
         )
