@@ -104,7 +104,8 @@ def test_an_existing_guest_gets_a_second_hub_and_keeps_its_first_tunnel(office: 
     before = office.read("bob-mac")
     assert office.list_dependent() == {("bob-mac", "hub1")}
     assert "hub1 alone: bob-mac\n" in office.desk.succeed("status").out
-    assert "this hub alone: bob-mac<" in office.desk.succeed("report").out
+    (dependent,) = re.findall(r"(?s)hub1 alone:(.*?)</p>", office.desk.succeed("report").out)
+    assert re.findall(r">([\w-]+)<", dependent) == ["bob-mac"]
 
     done = office.add_hub("bob-mac", options="")
     assert (done.status, "opens port 443 to bob-mac (guest of hub2)" in done.screen) == (0, True), done.screen

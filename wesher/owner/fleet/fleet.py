@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from privhelper.addressing import Address
+from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.policy import Policy
@@ -162,26 +163,30 @@ class Fleet:
     def guest_history(self) -> GuestHistory:
         return GuestHistory.pool(self.facts, self.own.revoked_guests)
 
+    def depends_on(self, guest: str, hub: str) -> bool:
+        """Return whether this is the guest's only hub, or the only one of its two that may work."""
+        entry = self.inventory.guests.get(guest)
+        if entry is None:  # it was added by hand, or else it is on its way out
+            return (hub, guest) in self._added_by_hand
+        if len(entry.tunnels) == 1:
+            return entry.hubs == [hub]
+        usable_hubs = [tunnel.via for tunnel in entry.tunnels if not self._is_broken(tunnel)]
+        return usable_hubs == [hub]
+
+    def _is_broken(self, tunnel: Tunnel) -> bool:
+        """Return whether a guest's tunnel is known not to work."""
+        check = self.endpoints.get(tunnel.via)
+        has_dead_endpoint = check is not None and check.is_failure
+        is_unserved = tunnel.via in self.facts and (tunnel.via, tunnel.public_key) not in self._served_keys
+        return tunnel.via in self.down or has_dead_endpoint or is_unserved
+
     @cached_property
-    def sole_hubs(self) -> Mapping[str, str]:
-        """The hub of each of the file's guests that depends on a single one, by the guest's name.
+    def _added_by_hand(self) -> Collection[tuple[str, str]]:
+        return {(via, guest.name.raw) for via, guest in self.guests if not guest.is_from_file}
 
-        That includes a guest with two hubs while one of its tunnels is known not to work.
-        """
-        served = {(via, guest.public_key) for via, guest in self.guests}
-        lost_hubs = self.down | {name for name, check in self.endpoints.items() if check.is_failure}
-
-        hubs = {}
-        for name, entry in self.inventory.guests.items():
-            usable_hubs = []
-            for via, public_key, _address in entry.tunnels:
-                is_unserved = via in self.facts and (via, public_key) not in served
-                if not is_unserved and via not in lost_hubs:
-                    usable_hubs.append(via)
-            remaining_hubs = usable_hubs or entry.hubs
-            if len(remaining_hubs) == 1:
-                hubs[name] = remaining_hubs[0]
-        return hubs
+    @cached_property
+    def _served_keys(self) -> Collection[tuple[str, bytes | None]]:
+        return {(via, guest.public_key) for via, guest in self.guests}
 
     def list_lingering_guests(self, hub: str) -> list[Name]:
         """Return the revoked guests that this node still serves, or hasn't confirmed to have cut off."""

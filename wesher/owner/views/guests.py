@@ -102,7 +102,7 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
                 not_seen_s=facts.guest_link_age_s if guest.last_handshake_s is None else None,
                 expires=None if guest.expires_at is None else format_expiry(guest.expires_at),
                 expired=guest.is_expired,
-                only_hub=verdict == "added by hand",
+                only_hub=fleet.depends_on(guest.name.raw, hub),
             )
             reports.append(report)
 
@@ -111,21 +111,16 @@ def list_guest_reports(fleet: Fleet, patterns: Collection[str]) -> list[GuestRep
     for name, tunnel in inventory.tunnels:
         if (name, tunnel.via) not in served:
             verdict = "not applied" if tunnel.via in fleet.facts else "unknown"
-            reports.append(GuestReport(name, tunnel.via, str(tunnel.address), last_handshake_s=None, file=verdict))
+            report = GuestReport(name, tunnel.via, str(tunnel.address), last_handshake_s=None, file=verdict)
+            reports.append(report._replace(only_hub=fleet.depends_on(name, tunnel.via)))
 
     # Select by the patterns. A guest whose key in the file was revoked is shown as such, whatever its hub serves.
     revoked_names = {name for key, name in inventory.guests_by_key.items() if key in revoked_keys}
     index = PatternIndex([(patterns, True)])  # `find` is then non-empty for any name that matches a pattern
     selected = []
     for report in reports:
-        if not index.find(report.name) and not index.find(report.via):
-            continue
-        if report.name in revoked_names:
-            selected.append(report._replace(file="revoked"))
-        elif report.file != "revoked" and fleet.sole_hubs.get(report.name) == report.via:
-            selected.append(report._replace(only_hub=True))
-        else:
-            selected.append(report)
+        if index.find(report.name) or index.find(report.via):
+            selected.append(report._replace(file="revoked") if report.name in revoked_names else report)
     return sorted(selected, key=lambda report: report.name)
 
 

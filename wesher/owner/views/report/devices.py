@@ -152,6 +152,10 @@ class Mesh:
     def list_subjects(self, finding: Finding) -> list[Device]:
         return [self.nodes[name.raw] for name in finding.subjects]
 
+    def list_dependent_guests(self, hub: Device) -> list[Device]:
+        """Return the guests that depend on this hub alone."""
+        return [guest for guest in hub.guests if self.fleet.depends_on(guest.name, hub.name)]
+
     def count_unknown_paths(self) -> int:
         """Return for how many pairs of nodes that are up neither end has reported a path."""
         pair_count = comb(len(self.up), 2)

@@ -17,7 +17,7 @@ from wesher.owner.fleet.drift import find_deviations
 from wesher.owner.fleet.endpoints import Result, name_guests
 from wesher.owner.fleet.members import Silence
 from wesher.owner.views.effects import WIDE_OPEN
-from wesher.owner.views.guests import GuestReport, describe_lingering_guests, list_dependent_guests, list_guest_reports
+from wesher.owner.views.guests import describe_lingering_guests, list_guest_reports
 from wesher.owner.views.report.devices import (
     BROKEN,
     MAX_NAME_CHARS,
@@ -62,9 +62,10 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
         findings += _judge_node_with_login(mesh, report, down_names)
     findings += _judge_nodes_without_login(mesh, down_names)
 
-    guest_reports = list_guest_reports(mesh.fleet, ["*"])
-    findings += _find_stray_guests(mesh, guest_reports)
-    findings += _judge_hubs(mesh, guest_reports)
+    findings += _find_stray_guests(mesh)
+    for name, node in mesh.nodes.items():
+        if problem := describe_lingering_guests(mesh.fleet, name):
+            findings.append(_make_finding([node], Severity.WARNING, _clean(problem)))
     for name in sorted(cut_short):
         findings.append(_make_finding([mesh.nodes[name]], Severity.WARNING, _CUT_SHORT))
 
@@ -151,8 +152,9 @@ def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
         yield _make_finding([node], severity, check.text)
 
 
-def _find_stray_guests(mesh: Mesh, all_reports: Sequence[GuestReport]) -> Iterator[Finding]:
+def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
     """Yield a finding for each hub and each way in which its guests differ from the file."""
+    all_reports = list_guest_reports(mesh.fleet, ["*"])
     # `via` is a guest's hub, and `file` is the verdict on how it compares with the file, such as "added by hand".
     groups = group_by(all_reports, lambda report: (report.via, report.file))
     for (via, verdict), reports in groups.items():
@@ -161,20 +163,6 @@ def _find_stray_guests(mesh: Mesh, all_reports: Sequence[GuestReport]) -> Iterat
         names = abbreviate_list([shorten(report.name, MAX_NAME_CHARS) for report in reports])
         noun = "guests" if len(reports) > 1 else "guest"
         yield _make_finding([mesh.nodes[via]], Severity.NOTE, f"its {noun} {names}: {verdict}")
-
-
-def _judge_hubs(mesh: Mesh, reports: Sequence[GuestReport]) -> Iterator[Finding]:
-    """Yield a finding for each hub that has missed a revocation, and a note for each on which guests depend alone.
-
-    A hub that is down gets no note, because its own finding says whom that cuts off.
-    """
-    dependent_guests = list_dependent_guests(reports)
-    for name, node in mesh.nodes.items():
-        if problem := describe_lingering_guests(mesh.fleet, name):
-            yield _make_finding([node], Severity.WARNING, _clean(problem))
-        if name in dependent_guests and not node.is_down:
-            names = abbreviate_list([shorten(guest, MAX_NAME_CHARS) for guest in dependent_guests[name]], 20)
-            yield _make_finding([node], Severity.NOTE, f"depending on this hub alone: {names}")
 
 
 def _list_broken_peers(node: Device) -> list[Device]:
