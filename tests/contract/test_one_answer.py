@@ -13,8 +13,8 @@ import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from ipaddress import ip_address, ip_network
-from itertools import product
+from ipaddress import ip_network
+from itertools import chain, product
 from random import Random
 from typing import Any, NamedTuple
 
@@ -38,6 +38,7 @@ OFFICE = ip_network("192.168.7.0/24")
 PORTS = (22, 23, 443, 500)
 PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 LOGINS = ("hub1", "gw", "wiki", "anna")
+GUEST_NETS = {"hub1": ip_network("172.27.80.0/22"), "wiki": ip_network("172.27.84.0/22")}  # wiki is the second hub
 APPROVED = ("bob", "laptop")
 BY_TOKEN = ("web2", "web-admin", "web-7")
 GUEST_NAMES = ("bob", "web2", "web-admin", "anna-mac")  # a node has each of the first three too
@@ -49,11 +50,15 @@ GROUPS = '["@bob"]\nmembers = ["bob", "anna*"]\n["@web"]\nmembers = ["web2", "we
 class Device(NamedTuple):
     name: str
     address: Address
-    is_guest: bool = False
+    hub: str = ""  # of a guest, which is two devices if it has two hubs
+
+    @property
+    def is_guest(self) -> bool:
+        return bool(self.hub)
 
     def __str__(self) -> str:
         """As `access` lists it."""
-        return f"{self.name} (guest of hub1)" if self.is_guest else self.name
+        return f"{self.name} (guest of {self.hub})" if self.is_guest else self.name
 
 
 class Probe(NamedTuple):
@@ -78,7 +83,9 @@ def advertise_office(answer: object) -> object:
 
 def pass_every_test(request: object) -> Steps:
     """Answer a request of `why`, so that only the rules and routes can be at fault."""
-    gateway = "hub1" if isinstance(request, ExamineRoute) and request.address not in OFFICE else "gw"
+    gateway = "gw"
+    if isinstance(request, ExamineRoute) and request.address not in OFFICE:
+        gateway = next(hub for hub, net in GUEST_NETS.items() if request.address in net)
     return Steps(steps=(ReportedStep(name="tunnel", state="ok", text=""),), gateway=Name(gateway))
 
 
@@ -106,9 +113,11 @@ class Scene:
             host.lie = advertise_office
 
         self.routes = {name: rng.choice(ROUTES) for name in self.hosts if name != "gw"}
-        self.guests = {name: ip_address("172.27.80.2") + GUEST_NAMES.index(name) for name in rng.sample(GUEST_NAMES, 3)}
+        self.guests = {}
+        for name, hubs in zip(rng.sample(GUEST_NAMES, 3), (["hub1"], ["hub1", "wiki"], ["wiki", "hub1"]), strict=True):
+            self.guests[name] = [Device(name, GUEST_NETS[hub][2 + GUEST_NAMES.index(name)], hub) for hub in hubs]
         self.nodes = [Device(name, host.address) for name, host in self.hosts.items() if name != "gw"]
-        devices = [*self.nodes, *(Device(name, address, is_guest=True) for name, address in self.guests.items())]
+        devices = [*self.nodes, *chain.from_iterable(self.guests.values())]
         addresses = (self.gw.address, OFFICE[5], OFFICE[200])
         self.probes = [Probe(*one) for one in product(devices, addresses, PORTS, PROTOCOLS)]
 
@@ -136,13 +145,16 @@ class Scene:
     def make_file(self, rules: list[str], assertion: str = "") -> str:
         sections = {name: f'accept-routes = "{self.routes[name]}"' for name in LOGINS if name != "gw"}
         sections["gw"] = f'routes = ["{OFFICE}"]\nallow = {json.dumps(rules)}\n{assertion}'
-        sections["hub1"] += '\nguest-net = "172.27.80.0/22"\nguest-endpoint = "45.33.1.1"'
+        for hub, net in GUEST_NETS.items():
+            sections[hub] += f'\nguest-net = "{net}"\nguest-endpoint = "45.33.1.1"'
         text = self.head + GROUPS
         for name, lines in sections.items():
             text = text.replace(f"[{name}]\n", f"[{name}]\n{lines}\n")
-        for name, address in self.guests.items():
-            text += f'[{name}]\nguest-of = "hub1"\naddress = "{address}"\n'
-            text += f'public-key = "{encode_key(address.packed * 8)}"\n'
+        for name, devices in self.guests.items():
+            text += f"[{name}]\n"
+            for device, hub_key, prefix in zip(devices, ("guest-of", "second-hub"), ("", "second-"), strict=False):
+                text += f'{hub_key} = "{device.hub}"\n{prefix}address = "{device.address}"\n'
+                text += f'{prefix}public-key = "{encode_key(device.address.packed * 8)}"\n'
         return text
 
     def write(self, rules: list[str]) -> None:
@@ -163,7 +175,8 @@ class Scene:
         if probe.address not in OFFICE:
             return True
         if probe.source.is_guest:
-            (served,) = (guest for guest in self.hosts["hub1"].guests if guest.address == probe.source.address)
+            hub = self.hosts[probe.source.hub]
+            (served,) = (guest for guest in hub.guests if guest.address == probe.source.address)
             return OFFICE in served.reach
         return self.routes[probe.source.name] not in ("", f"{OFFICE}=other")
 
@@ -210,13 +223,13 @@ def check_report(scene: Scene, matrices: list[Any]) -> None:
     scene.desk.succeed("report")
     matrix = matrices.pop()
     rows = [row for row in matrix.rows if any(device.name == "gw" for device in row.devices)]
-    columns = {(device.name, device.server is not None): column for device, column in matrix.column_of.items()}
+    columns = {(device.name, str(device.server or "")): column for device, column in matrix.column_of.items()}
 
     shown = set()
     for probe in scene.probes:
         matching_rows = [row for row in rows if row.subnet and probe.address in row.subnet]
         row = max(matching_rows, key=lambda row: row.subnet.prefixlen) if matching_rows else rows[0]
-        ports = matrix.get_ports(row, columns[probe.source.name, probe.source.is_guest])
+        ports = matrix.get_ports(row, columns[probe.source.name, probe.source.hub])
         if any(first <= probe.port <= last for first, last in ports.select(probe.protocol)):
             shown.add(probe)
     assert shown == scene.list_connecting(), scene.rules
@@ -225,12 +238,10 @@ def check_report(scene: Scene, matrices: list[Any]) -> None:
 def check_why(scene: Scene) -> None:
     for probe in scene.sample(4, [probe for probe in scene.list_nameable() if probe.protocol == "tcp"]):
         destination = probe.address if probe.address in OFFICE else "gw"
-        if (
-            probe.address in OFFICE
-            and scene.routes.get("hub1" if probe.source.is_guest else probe.source.name) == ROUTES[-1]
-        ):
+        if probe.address in OFFICE and scene.routes.get(probe.source.hub or probe.source.name) == ROUTES[-1]:
             continue  # it has a route, so it would be asked, and a real node would say that it has no gateway
-        steps = json.loads(scene.desk.run(f"why {probe.source.name} {destination}:{probe.port} --json").out)["steps"]
+        question = f"why {probe.source.name} {destination}:{probe.port} --via '{probe.source.hub}' --json"
+        steps = json.loads(scene.desk.run(question).out)["steps"]
         is_open = not any(step["state"] == "broken" for step in steps)
         assert is_open == (probe in scene.list_connecting()), (scene.rules, probe, steps)
 

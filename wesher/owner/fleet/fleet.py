@@ -168,6 +168,8 @@ class Fleet:
         entry = self.inventory.guests.get(guest)
         if entry is None:  # it was added by hand, or else it is on its way out
             return (hub, guest) in self._added_by_hand
+        if self.guest_history.find_witness(entry):  # it is revoked
+            return False
         if len(entry.tunnels) == 1:
             return entry.hubs == [hub]
         usable_hubs = [tunnel.via for tunnel in entry.tunnels if not self._is_broken(tunnel)]

@@ -15,6 +15,7 @@ from wesher.common.admission.encoding import encode_key
 
 GUEST_NET: Final = "10.63.0.0/24"
 ENDPOINT: Final = "45.33.1.1"
+SECOND_GUEST_NET: Final = "10.63.8.0/24"
 GUEST_NAMES: Final = ("bob-phone", "anna-mac", "bob-mac", "carl-pc")
 INSTANCE: Final = "ci-7"  # a node that a token may have admitted, and that no file lists
 
@@ -58,6 +59,15 @@ class DeleteGuest:
 
     def apply(self, file: Tables) -> None:
         file.pop(self.name, None)
+
+
+@dataclass(frozen=True)
+class DeleteSecondHub:
+    name: str
+
+    def apply(self, file: Tables) -> None:
+        for key in ("second-hub", "second-public-key", "second-address"):
+            file.get(self.name, {}).pop(key, None)
 
 
 @dataclass(frozen=True)
@@ -117,7 +127,7 @@ class MoveGuests:
 class StopServing:
     def apply(self, file: Tables) -> None:
         for device in list_devices(file):
-            del file[device.name]
+            file.pop(device.name, None)
         section = file.get(find_hub(file), {})
         for key in _HUB_KEYS:
             section.pop(key, None)
@@ -194,6 +204,7 @@ new_expiries: Final = st.builds(SetExpiry, st.sampled_from(GUEST_NAMES[:2]), st.
 
 edits: Final[st.SearchStrategy[Edit]] = st.one_of(
     st.builds(DeleteGuest, _guest_names),
+    st.builds(DeleteSecondHub, st.sampled_from(GUEST_NAMES[:2])),
     st.sampled_from([ToggleRule(*rule) for rule in _FIRST_RULES]),
     st.sampled_from([ToggleKey(*key) for key in _KEYS]),
     st.builds(ToggleRule, st.sampled_from(["*", "web*", GATEWAY, HUB]), st.sampled_from(_RULES)),

@@ -16,6 +16,7 @@ Tables = dict[str, Any]
 HUB: Final = "hub1"  # on the first day
 SPARE_HUB: Final = "web1"
 GATEWAY: Final = "db1"
+SECOND_HUB: Final = GATEWAY  # in the histories that have one
 OFFICE: Final = "192.168.7.0/24"  # a subnet behind the gateway
 PORTS: Final = (22, 443, 5432)
 PUBLIC_ADDRESSES: Final = {HUB: "45.33.1.1", SPARE_HUB: "45.33.1.2", GATEWAY: "45.33.1.3"}
@@ -32,6 +33,8 @@ class Right(NamedTuple):
 
 
 class Device(NamedTuple):
+    """A guest with two hubs is two of these, with the same name."""
+
     name: str
     key: str
     address: str
@@ -62,19 +65,33 @@ def allows(rules: Collection[str] | None, name: str, port: int, *, in_office: bo
 # --- What a file means
 
 
+def list_tunnels(file: Tables) -> list[tuple[str, Device]]:
+    """Return the file's devices, each with its hub."""
+    tunnels = []
+    for name, keys in _list_sections(file).items():
+        if "guest-of" in keys:
+            tunnels.append((keys["guest-of"], Device(name, keys["public-key"], keys["address"])))
+        if "second-hub" in keys:
+            tunnels.append((keys["second-hub"], Device(name, keys["second-public-key"], keys["second-address"])))
+    return tunnels
+
+
 def list_devices(file: Tables) -> list[Device]:
-    sections = _list_sections(file).items()
-    return [Device(name, keys["public-key"], keys["address"]) for name, keys in sections if "guest-of" in keys]
+    return [device for _, device in list_tunnels(file)]
+
+
+def list_hubs(file: Tables) -> list[str]:
+    return [find_hub(file), SECOND_HUB] if "guest-net" in file.get(SECOND_HUB, ()) else [find_hub(file)]
 
 
 def find_hub(file: Tables) -> str:
-    """Return the node that serves the file's guests, or would."""
+    """Return the first hub of the file's guests, or the node that would be."""
     return SPARE_HUB if "guest-net" in file.get(SPARE_HUB, ()) else HUB
 
 
-def find_hub_key(file: Tables) -> str:
-    """Return the public key by which the devices know their hub, or "" if the file doesn't say."""
-    return file.get(find_hub(file), {}).get("guest-key", "")
+def find_hub_key(file: Tables, hub: str = "") -> str:
+    """Return the public key by which the devices know this hub or else their first, or "" if the file doesn't say."""
+    return file.get(hub or find_hub(file), {}).get("guest-key", "")
 
 
 def select_settings(file: Tables, node: str) -> dict[str, Any]:
@@ -95,7 +112,10 @@ def list_meant_rights(file: Tables, nodes: Collection[str], revoked: Collection[
     names = {node: node for node in nodes}
     names |= {device.key: device.name for device in list_devices(file) if device.key not in revoked}
     is_advertised = OFFICE in select_settings(file, GATEWAY).get("routes", ())
-    is_accepted = OFFICE in select_settings(file, find_hub(file)).get("accept-routes", ())
+    routed = set(nodes)
+    for hub, device in list_tunnels(file):
+        if hub == GATEWAY or OFFICE in select_settings(file, hub).get("accept-routes", ()):
+            routed.add(device.key)
 
     rights = set()
     for target in nodes:
@@ -103,15 +123,15 @@ def list_meant_rights(file: Tables, nodes: Collection[str], revoked: Collection[
         for (source, name), port in product(names.items(), PORTS):
             if source != target and allows(rules, name, port):
                 rights.add(Right(source, target, port))
-            has_route = target == GATEWAY and is_advertised and (source in nodes or is_accepted)
+            has_route = target == GATEWAY and is_advertised and source in routed
             if has_route and allows(rules, name, port, in_office=True):
                 rights.add(Right(source, OFFICE, port))
     return rights
 
 
-def list_meant_exit_rights(file: Tables) -> set[Right]:
-    """Return what the file lets its guests reach through their exit, at the other nodes' public addresses."""
-    devices = [device for device in list_devices(file) if file[device.name].get("exit")]
+def list_meant_exit_rights(file: Tables, hub: str) -> set[Right]:
+    """Return what the file lets its guests reach through this hub's exit, at the other nodes' public addresses."""
+    devices = [device for via, device in list_tunnels(file) if via == hub and file[device.name].get("exit")]
     rights = set()
     for node, address in PUBLIC_ADDRESSES.items():
         public_ports = [80, 443]
@@ -119,7 +139,7 @@ def list_meant_exit_rights(file: Tables) -> set[Right]:
             public_ports = section.get("public-ports", public_ports)
         rules = _select_rules(file, node)
         for device, port in product(devices, PORTS):
-            if node != find_hub(file) and (port in public_ports or allows(rules, device.name, port)):
+            if node != hub and (port in public_ports or allows(rules, device.name, port)):
                 rights.add(Right(device.key, address, port))
     return rights
 
@@ -182,7 +202,7 @@ def list_actual_rights(running: Mapping[str, Mapping[str, str]], served: Collect
         sources = [(node, node, True) for node in running]
         for guest in served:
             hub = running.get(guest.hub, {})
-            is_routed = OFFICE in _split(hub, "accept-routes") and OFFICE in guest.reach
+            is_routed = OFFICE in _split(hub, "accept-routes") + _split(hub, "routes") and OFFICE in guest.reach
             if name := _identify(guest, target, settings, hub):
                 sources.append((guest.device.key, name, is_routed))
 

@@ -27,8 +27,8 @@ from hypothesis import currently_in_test_context, note
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT
 from tests.unit.owner.model import expiry, meaning, nodes
-from tests.unit.owner.model.edits import ENDPOINT, GUEST_NET, make_guest_key
-from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Device, Right, Served, Tables
+from tests.unit.owner.model.edits import ENDPOINT, GUEST_NET, SECOND_GUEST_NET, make_guest_key
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SECOND_HUB, Device, Right, Served, Tables
 from tests.unit.owner.model.nodes import LIES, Node, Trouble
 from wesher.admin.settings.clients import Client
 from wesher.common.admission.encoding import parse_public_key
@@ -61,6 +61,7 @@ class Setup(NamedTuple):
     has_guests: bool = True
     has_container: bool = False
     may_move_guests: bool = False
+    has_second_hub: bool = False
 
 
 class Tunnel(NamedTuple):
@@ -161,6 +162,9 @@ class Team:
         if setup.has_guests:
             for name in (OWN_DEVICE, "bob-phone"):
                 self.succeed("anna", self.make_guest_command("anna", name))
+        if setup.has_second_hub:
+            for name in (OWN_DEVICE, "bob-phone"):
+                self.succeed("anna", self.make_second_hub_command("anna", name))
         if setup.has_container:
             self._add_container()
         self.succeed("anna", "plan")
@@ -171,7 +175,8 @@ class Team:
         world.admitted = set(self.list_served())
         world.offered = set(self.list_served())
         world.link_keys = {name: node.link_key for name, node in world.nodes.items()}
-        world.copies = {"anna": {meaning.find_hub_key(file)}, "bob": set(), "ci": set()}
+        hub_keys = {meaning.find_hub_key(file, hub) for hub in meaning.list_hubs(file)}
+        world.copies = {"anna": hub_keys, "bob": set(), "ci": set()}
         if setup.has_guests:
             world.own_tunnel = self._find_tunnel(file[OWN_DEVICE]["public-key"])
         for person in OWNERS:
@@ -230,6 +235,15 @@ class Team:
             words += " --exit"
         if "guest-net" not in file.get(hub, {}):
             words += f" --net {GUEST_NET} --endpoint {ENDPOINT}"
+        elif name == "bob-mac" and SECOND_HUB in meaning.list_hubs(file):
+            words += f" --via {SECOND_HUB} --public-key {make_guest_key(('second', self.world.guests_added))}"
+        return words
+
+    def make_second_hub_command(self, person: str, name: str) -> str:
+        self.world.guests_added += 1
+        words = f"guest add-hub {name} --via {SECOND_HUB} --yes --public-key {make_guest_key(self.world.guests_added)}"
+        if SECOND_HUB not in meaning.list_hubs(self.read(person)):
+            words += f" --net {SECOND_GUEST_NET} --endpoint {meaning.PUBLIC_ADDRESSES[SECOND_HUB]}"
         return words
 
     def run(self, person: str, words: str, max_changes: int | None = None) -> Run:
@@ -378,9 +392,12 @@ class Team:
         return meaning.list_meant_rights(file, self.world.nodes, gone)
 
     def list_revoked(self, person: str, file: Tables) -> set[str]:
-        """Return the guests' keys of whose revocation this person's command can learn."""
+        """Return the guests' keys of whose revocation this person's command can learn. One revoked key takes the
+        other of the same guest with it."""
         available = {person, *self.list_reached(person, file)}
-        return {key for key, witnesses in self.world.witnesses.items() if witnesses & available}
+        keys = {key for key, witnesses in self.world.witnesses.items() if witnesses & available}
+        names = {device.name for device in meaning.list_devices(file) if device.key in keys}
+        return keys | {device.key for device in meaning.list_devices(file) if device.name in names}
 
     def list_reached(self, person: str, file: Tables) -> set[str]:
         """Return the honest nodes to which the person can log in, and whose unit the file has right."""
@@ -397,13 +414,13 @@ class Team:
         return {name for name in reached if self.world.nodes[name].trouble is not Trouble.FULL_DISK}
 
     def list_keys(self, person: str, file: Tables, patterns: Collection[str]) -> set[str]:
-        """Return the keys that a revocation must hit: those with such a name in the file and, if the hub can be
-        asked, those that it serves under one, or has served."""
+        """Return the keys that a revocation must hit: those with such a name in the file and, if the hubs can be
+        asked, those that they serve under one, or have served."""
         devices = meaning.list_devices(file)
-        hub = meaning.find_hub(file)
-        if hub in self.list_reached(person, file):
+        for hub in self.list_reached(person, file).intersection(meaning.list_hubs(file)):
             served = [served.device for served in self.world.nodes[hub].list_served()]
             devices = _add_new_devices(devices, served)
+        if self.list_reached(person, file).issuperset(meaning.list_hubs(file)):
             devices = _add_new_devices(devices, self.world.admitted)
 
         keys = set()

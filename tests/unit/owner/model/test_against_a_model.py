@@ -1,16 +1,17 @@
 """wesher-owner keeps its promises in random histories.
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
-sleep, lie, refuse new rules, run an old release or are rebuilt, logins name the wrong unit, the guests move or get a
-new key for their hub, days pass, and commands are interrupted. The nodes run their real code (nodes.py), and an
-independent model (meaning.py) works out who can reach what after every request, so the promises also hold in
-mid-command.
+sleep, lie, refuse new rules, run an old release or are rebuilt, logins name the wrong unit, the guests move, get a
+second hub or a new key for their first, days pass, loans are extended, and commands are interrupted. The nodes run
+their real code (nodes.py), and an independent model (meaning.py) works out who can reach what after every request, so
+the promises also hold in mid-command.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
+from datetime import UTC, datetime
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -29,6 +30,7 @@ from tests.unit.owner.model.edits import (
     INSTANCE,
     REMOVALS,
     DeleteGuest,
+    DeleteSecondHub,
     Edit,
     MoveGuests,
     StopServing,
@@ -38,7 +40,7 @@ from tests.unit.owner.model.edits import (
     merge,
     new_expiries,
 )
-from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SPARE_HUB, Right, Tables
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SECOND_HUB, SPARE_HUB, Right, Tables
 from tests.unit.owner.model.nodes import LIES, Trouble
 from tests.unit.owner.model.team import CONTAINER, HOSTS, OWN_DEVICE, OWNERS, Setup, Team, World, list_logins
 from wesher.common.admission.encoding import parse_public_key
@@ -53,6 +55,9 @@ SETUPS: Final = (
     Setup("jump host", has_container=True),
     Setup("public", has_guests=False),
     Setup("public", has_container=True),
+    Setup("public", has_second_hub=True),
+    Setup("public", has_second_hub=True, may_move_guests=True),
+    Setup("guest", has_second_hub=True),
 )
 
 NO_QUESTION: Final = r"\A\Z"
@@ -191,6 +196,8 @@ class Promises(RuleBasedStateMachine):
             return
         if mishap.host == SPARE_HUB and mishap.trouble in LIES and self.world.setup.may_move_guests:
             return
+        if mishap.host == SECOND_HUB and mishap.trouble in LIES and self.world.setup.has_second_hub:
+            return
         node = self.world.nodes[mishap.host]
         node.trouble = mishap.trouble
         node.slandered = self.team.list_served()[-1:]
@@ -225,7 +232,7 @@ class Promises(RuleBasedStateMachine):
         for witnesses in (*world.witnesses.values(), *world.retired_keys.values()):
             witnesses.discard(name)
         world.link_keys[name] = ""
-        if name == HUB or world.setup.may_move_guests:
+        if name in meaning.list_hubs(world.history[0]) or world.setup.may_move_guests:
             world.admitted.clear()
 
         team.write("bob", world.history[-1])
@@ -251,6 +258,42 @@ class Promises(RuleBasedStateMachine):
         if was_green:
             self._check_is_in_force(person, self.team.read(person))
         self.apply(person, [], mishap, None, cuts_off=False)
+
+    @precondition(lambda self: self.world.setup.has_guests)
+    @rule(
+        person=owners,
+        name=st.sampled_from(GUEST_NAMES[:2]),
+        days=st.integers(1, 2),
+        is_date=st.booleans(),
+        mishap=mishaps,
+        interruption=interruptions,
+    )
+    def extend(
+        self, person: str, name: str, days: int, is_date: bool, mishap: Mishap | None, interruption: Interruption | None
+    ) -> None:
+        """It never shortens a loan, and once it has succeeded, each of the guest's hubs has the new expiry."""
+        team = self.team
+        if "expires" not in team.read(person).get(name, ()):
+            self.apply(person, [expiry.SetExpiry(name, 1)], None, None, cuts_off=False)
+        self._begin(mishap)
+        before = team.read(person)
+        tunnels = [(hub, device.key) for hub, device in meaning.list_tunnels(before) if device.name == name]
+        end = self.world.now + days * expiry.DAY_S
+        is_extension = bool(tunnels) and all(expiry.read_expiries(before)[key] <= end for _, key in tunnels)
+        is_bound_to_work = self._plan(person) and is_extension and self._is_fit_to_apply(person, before)
+        self.world.offered.update(meaning.list_devices(before))
+
+        when = f"{datetime.fromtimestamp(end, UTC):%Y-%m-%dT%H:%MZ}" if is_date else f"{days}d"
+        done = self._change(person, f"guest extend {name} --expires {when} --yes", interruption)
+        if not is_extension:
+            assert (team.command.changes, team.read(person)) == (0, before)
+        if done is not None and is_bound_to_work:
+            assert done.status == 0, "nothing is wrong with the file or the hosts"
+        if done is not None and done.status == 0:
+            for hub, key in tunnels:
+                assert expiry.read_expiries(team.read(person))[key] == end
+                assert hub not in list_logins(before) or team.read_expiries()[hub][key] == end
+        self._end(mishap)
 
     def _check_expiries(
         self, person: str, expiries_before: dict[str, dict[str, float]], file: Tables, *, may_cut_off: bool
@@ -302,7 +345,7 @@ class Promises(RuleBasedStateMachine):
                 assert done.status == 0, "nothing is wrong with the file or the hosts"
             if done.status == 0:
                 self._check_is_in_force(person, file)
-                self._check_has_copy(person, file)
+                self._check_has_copy(person, file, meaning.list_hubs(file))
                 assert not _list_wrong_units(file), "a node was not seen"
         self._end(mishap)
 
@@ -360,7 +403,27 @@ class Promises(RuleBasedStateMachine):
             key = team.read(person)[name]["public-key"]
             assert (key in {device.key for device in team.list_served()}) == is_applied
             if is_applied:
-                self._check_has_copy(person, team.read(person))
+                self._check_has_copy(person, team.read(person), [meaning.find_hub(file)])
+
+    @precondition(lambda self: self.world.setup.has_second_hub)
+    @rule(person=owners, name=st.sampled_from(GUEST_NAMES), mishap=mishaps, interruption=interruptions)
+    def add_second_hub(self, person: str, name: str, mishap: Mishap | None, interruption: Interruption | None) -> None:
+        """A guest that has a second hub loses that first, and so gets a new tunnel to it."""
+        team = self.team
+        if "second-hub" in team.read(person).get(name, ()):
+            self.apply(person, [DeleteSecondHub(name)], None, None, cuts_off=False)
+        self._begin(mishap)
+        file = team.read(person)
+        is_bound_to_work = self._plan(person) and name in file and self._is_fit_to_apply(person, file)
+        self.world.offered.update(meaning.list_devices(file))
+
+        done = self._change(person, team.make_second_hub_command(person, name), interruption)
+        if done is not None and is_bound_to_work:
+            assert done.status == 0, "nothing is wrong with the file or the hosts"
+            self._check_is_in_force(person, team.read(person))
+        if done is not None and done.status == 0:
+            assert team.list_hubs([team.read(person)[name]["second-public-key"]]) == {SECOND_HUB}
+        self._end(mishap)
 
     @rule(
         person=owners,
@@ -391,8 +454,8 @@ class Promises(RuleBasedStateMachine):
             self._check_is_revoked(person, file, keys, done)
             hub = meaning.find_hub(file)
             knows_hub = "guest-net" in file.get(hub, ())  # otherwise any node could be serving the guest
-            if verb == "revoke" and knows_hub and hub in team.list_changeable(person, file):
-                assert done.status == 0, "only the hub has to confirm it"
+            if verb == "revoke" and knows_hub and team.list_changeable(person, file) >= set(meaning.list_hubs(file)):
+                assert done.status == 0, "only the hubs have to confirm it"
             for key in keys:
                 self.world.witnesses[key].update(team.list_changeable(person, file), [person])
         self._end(mishap)
@@ -466,9 +529,9 @@ class Promises(RuleBasedStateMachine):
         person = team.command.person
         file = team.read(person)
         if new_key:
-            assert name == meaning.find_hub(file)
-        if new_key and meaning.find_hub_key(file):
-            assert new_key == meaning.find_hub_key(file), "a key was invented, which cuts off every device"
+            assert name in meaning.list_hubs(file)
+        if new_key and meaning.find_hub_key(file, name):
+            assert new_key == meaning.find_hub_key(file, name), "a key was invented, which cuts off every device"
             assert person in OWNERS
             assert name not in world.stolen
             assert world.retired_keys.get(new_key, set()).isdisjoint({person, *team.list_reached(person, file)})
@@ -479,12 +542,13 @@ class Promises(RuleBasedStateMachine):
             has_copy = any(team.has_copy(owner, old_key) for owner in OWNERS)
             assert is_elsewhere or has_copy, "no commit could undo the loss of the key that every device has"
 
-    def _check_has_copy(self, person: str, file: Tables) -> None:
-        """An owner whose command has succeeded could replace the hub."""
-        key = meaning.find_hub_key(file)
-        if key and person in OWNERS and meaning.find_hub(file) in list_logins(file):
-            assert self.team.has_copy(person, key)
-            self.world.copies[person].add(key)
+    def _check_has_copy(self, person: str, file: Tables, hubs: Collection[str]) -> None:
+        """An owner whose command has succeeded could replace the hubs."""
+        for hub in hubs:
+            key = meaning.find_hub_key(file, hub)
+            if key and person in OWNERS and hub in list_logins(file):
+                assert self.team.has_copy(person, key)
+                self.world.copies[person].add(key)
 
     def _change(
         self, person: str, words: str, interruption: Interruption | None, lost: Collection[str] = ()
@@ -498,15 +562,15 @@ class Promises(RuleBasedStateMachine):
         self.grants_seen = set()
         expiries_before = team.read_expiries()
         self.expiries_seen = []
-        if key := meaning.find_hub_key(file):
-            self.world.written_keys.add(key)
+        self.world.written_keys |= {meaning.find_hub_key(file, hub) for hub in meaning.list_hubs(file)} - {""}
 
         done = team.run(person, words, interruption.changes if interruption else None)
         if done.status == 130 and interruption and interruption.is_repeated:
             done = team.run(person, words)
         if "--cut-off" not in words:
             assert all(team.has_path(person, name) for name in way_in.difference(lost)), "the owner is locked out"
-        self._check_expiries(person, expiries_before, file, may_cut_off="--cut-off" in words)
+        limits = team.read(person) if words.startswith("guest extend") else file
+        self._check_expiries(person, expiries_before, limits, may_cut_off="--cut-off" in words)
         if done.status == 130:
             return None
 
@@ -528,27 +592,31 @@ class Promises(RuleBasedStateMachine):
         if GATEWAY in targets:
             targets.add(OFFICE)
         differences = self.team.list_rights() ^ self.team.list_meant(person, file)
-        hub = meaning.find_hub(file)
-        if not {hub, *(served.hub for served in self.team.list_tunnels())} <= list_logins(file).keys():
+        hubs = meaning.list_hubs(file)
+        if not {*hubs, *(served.hub for served in self.team.list_tunnels())} <= list_logins(file).keys():
             differences = {right for right in differences if right.source in self.world.nodes}
         assert not {right for right in differences if right.target in targets}
-        if hub in targets:
-            assert self.team.read_expiries()[hub] == expiry.read_expiries(file)
-            self._check_exit(person, file)
 
-        key = meaning.find_hub_key(file)
-        if key and hub in list_logins(file):
-            holders = {name for name in list_logins(file) if self.world.nodes[name].link_key == key}
-            assert holders == {hub}, "the hub, and no other node, has the key that the devices know"
+        expiries = expiry.read_expiries(file)
+        for hub in hubs:
+            if hub in targets:
+                keys = [device.key for via, device in meaning.list_tunnels(file) if via == hub]
+                assert self.team.read_expiries()[hub] == {key: expiries[key] for key in keys}
+                self._check_exit(person, file, hub)
 
-    def _check_exit(self, person: str, file: Tables) -> None:
+            key = meaning.find_hub_key(file, hub)
+            if key and hub in list_logins(file):
+                holders = {name for name in list_logins(file) if self.world.nodes[name].link_key == key}
+                assert holders == {hub}, "the hub, and no other node, has the key that the devices know"
+
+    def _check_exit(self, person: str, file: Tables, hub: str) -> None:
         """The hub's exit leads to what the file opens at the public addresses that the person's ssh knows."""
         if self.team.is_guest(person):
             return
         reached = self.team.list_reached(person, file)
         addresses = {address for node, address in meaning.PUBLIC_ADDRESSES.items() if node in reached}
-        actual = self.world.nodes[meaning.find_hub(file)].list_exit_rights()
-        meant = meaning.list_meant_exit_rights(file)
+        actual = self.world.nodes[hub].list_exit_rights()
+        meant = meaning.list_meant_exit_rights(file, hub)
         assert not {right for right in actual - meant if right.target in addresses}
         if CONTAINER not in self.world.nodes:  # which shares an address, and has rules of its own
             assert not {right for right in meant - actual if right.target in addresses}
@@ -583,11 +651,12 @@ class Promises(RuleBasedStateMachine):
         team = self.team
         remaining = keys & {device.key for device in team.list_served()}
         assert team.list_hubs(remaining).isdisjoint(team.list_reached(person, file)), "the hub's login works"
-        if meaning.find_hub(file) not in team.list_hubs(remaining):
+        missing_hubs = team.list_hubs(remaining).intersection(meaning.list_hubs(file))
+        if not missing_hubs:
             return  # a former hub that is out of reach may still have the guest
 
         assert done.status != 0
-        assert "has cut off" not in done.out
+        assert not any(f"{hub} has cut off" in done.out for hub in missing_hubs)
         addresses = {device.key: device.address for device in meaning.list_devices(file)}
         unmoved = {device.key for device in team.list_served() if addresses.get(device.key) == device.address}
         for right in team.list_rights():
@@ -601,7 +670,7 @@ class Promises(RuleBasedStateMachine):
             return False
         if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file) or _list_wrong_units(file):
             return False
-        if not self._can_provide_key(person, file):
+        if not all(self._can_provide_key(person, file, hub) for hub in meaning.list_hubs(file)):
             return False
 
         revoked_addresses = {device.address for device in world.offered if device.key in world.witnesses}
@@ -612,17 +681,17 @@ class Promises(RuleBasedStateMachine):
 
         return _suits_gateway(file)
 
-    def _can_provide_key(self, person: str, file: Tables) -> bool:
+    def _can_provide_key(self, person: str, file: Tables, hub: str) -> bool:
         """Return whether the hub has the file's guest-key, or the person can give it that."""
-        key = meaning.find_hub_key(file)
+        key = meaning.find_hub_key(file, hub)
         holders = {name for name, node in self.world.nodes.items() if node.link_key == key}
         if not key:
-            return self.world.nodes[meaning.find_hub(file)].link_key not in self.world.retired_keys
+            return self.world.nodes[hub].link_key not in self.world.retired_keys
         if key in self.world.retired_keys:
             return False
-        if meaning.find_hub(file) in holders:
+        if hub in holders:
             return True
-        may_fetch = person in OWNERS and not self.world.nodes[meaning.find_hub(file)].list_served()
+        may_fetch = person in OWNERS and not self.world.nodes[hub].list_served()
         return key in self.world.copies[person] or (may_fetch and bool(holders))
 
     def _may_have_typo(self, file: Tables) -> bool:
@@ -709,6 +778,27 @@ def test_the_promises_hold_with_a_wrong_unit(history: Promises, host: str, word:
 def test_the_promises_hold_if_a_hub_with_a_wrong_unit_is_to_stop_serving(history: Promises) -> None:
     no_rules = ToggleKey(HUB, "allow", "")
     history.work_with_wrong_unit("anna", HUB, [StopServing(), no_rules], "")
+
+
+@pytest.mark.parametrize("trouble", [Trouble.NO_SSH, Trouble.FALLS_ASLEEP, Trouble.FULL_DISK, Trouble.HUNG_AGENT])
+@pytest.mark.parametrize("hub", [HUB, SECOND_HUB])
+def test_the_promises_hold_if_one_of_two_hubs_misses_an_extension_and_a_revocation(
+    history: Promises, hub: str, trouble: Trouble
+) -> None:
+    team = history.team
+    history.start(Setup("public", has_second_hub=True))
+    old_checkout = team.read("bob")
+    history.extend("anna", "bob-phone", 2, is_date=True, mishap=Mishap(hub, trouble, lasts=False), interruption=None)
+    history.revoke_guest("anna", "revoke", "bob-phone", Mishap(hub, trouble, lasts=False), None)
+    if any(device.name == "bob-phone" for device in team.list_served()):
+        screen = team.run("bob", "status").screen
+        assert re.search(f"{hub}: +it has not confirmed the revocation of bob-phone", screen)
+        assert "Depending on" not in screen
+
+    team.succeed("anna", "revoke bob-phone --yes")
+    team.write("ci", old_checkout)
+    history.apply("ci", [], None, None, cuts_off=False)
+    assert {device.name for device in team.list_served()} == {OWN_DEVICE}
 
 
 @pytest.mark.parametrize("kind", [CutOffGuests, RetireGuests, EraseGuestKey])
