@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,6 +27,7 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import IdentityRecord
 from wesher.common.admission.encoding import encode_key
 from wesher.common.host.users import Credentials
+from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.formats import LaterFormat, StoredFile
@@ -124,7 +125,22 @@ def test_a_saved_entry_has_the_form_that_the_second_format_had(files: Path) -> N
 
     trust_file = TrustFile(str(path), MESH_FILE)
     trust_file.save(trust_file.read())
-    assert json.loads(path.read_text()) == {MESH_FILE: expected | {"format": 2}}
+    assert json.loads(path.read_text()) == {MESH_FILE: expected | {"format": 2, "second-tunnels": {}}}
+
+
+def test_a_second_hub_leaves_the_guests_in_the_form_that_earlier_releases_read(files: Path) -> None:
+    path = files / "owner.trusted"
+    trust_file = TrustFile(str(path), MESH_FILE)
+    trusted = trust_file.read()
+    trust_file.save(trusted)
+    before = json.loads(path.read_text())[MESH_FILE]
+
+    guest = trusted.guests["bob-phone"]
+    second = Tunnel("web1", bytes([3] * 32), IPv4Address("172.31.88.2"))
+    guests = {"bob-phone": guest._replace(tunnels=(*guest.tunnels, second))}
+    trust_file.save(replace(trusted, guests=guests))
+    assert trust_file.read().guests == guests
+    assert json.loads(path.read_text())[MESH_FILE] | {"second-tunnels": {}} == before
 
 
 def test_the_owners_record_has_the_revoked_node(files: Path) -> None:

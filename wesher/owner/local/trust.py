@@ -9,8 +9,8 @@ Groups change too often for that, and a plan shows what they open. But they also
 entry has the members that the user has reviewed or added, and that command asks about any others.
 
 Each entry has a format version of its own (parsing/formats.py). One of format 1 has no `guest-keys` and no expiry for
-its guests, and becomes format 2 when it is next saved. A guest has a seventh field only if it has a second hub, so
-an earlier release can still open an entry without one.
+its guests, and becomes format 2 when it is next saved. The guests' `second-tunnels` are kept apart, where an earlier
+release ignores them. That is safe, because it refuses a mesh file that has any.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from wesher.common.parsing.formats import LaterFormat, StoredFile
 
 _T = TypeVar("_T")
 
-_MAX_FIELDS: Final = {"logins": 4, "guest-nets": 2, "guests": 7}
+_MAX_FIELDS: Final = {"logins": 4, "guest-nets": 2, "guests": 6}
 """The length of the lists in these parts of an entry. Any further field is part of what the user has reviewed, so it
 can't be ignored."""
 
@@ -124,9 +124,12 @@ def _format_entry(inventory: Inventory) -> dict[str, Any]:
             guest_keys[name] = encode_key(guest_net.key)
 
     guests = {}
+    second_tunnels = {}  # by the first one's key, since an earlier release may give the name to another device
     for name, guest in inventory.guests.items():
-        first, *second = (tunnel.to_values() for tunnel in guest.tunnels)
-        guests[name] = [*first, guest.has_names, guest.has_exit, guest.expires_at, *second]
+        first, *others = guest.tunnels
+        guests[name] = [*first.to_values(), guest.has_names, guest.has_exit, guest.expires_at]
+        for tunnel in others:
+            second_tunnels[encode_key(first.public_key)] = tunnel.to_values()
 
     return {
         "format": StoredFile.TRUST.version,
@@ -138,6 +141,7 @@ def _format_entry(inventory: Inventory) -> dict[str, Any]:
         "guest-nets": guest_nets,
         "guest-keys": guest_keys,
         "guests": guests,
+        "second-tunnels": second_tunnels,
     }
 
 
@@ -155,11 +159,11 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         guest_nets[name] = GuestNet(IPv4Network(net), Contact(host, port), guest_keys.get(name))
 
     guests = {}
-    for name, fields in entry["guests"].items():
-        tunnels = []
-        for via, public_key, address in (fields[:3], *fields[6:]):
-            tunnels.append(Tunnel(via, parse_public_key(public_key), IPv4Address(address)))
-        has_names, has_exit, *expiry = fields[3:6]  # format 1 has no expiry
+    # `expiry` has one item, or none in format 1.
+    for name, (via, public_key, address, has_names, has_exit, *expiry) in entry["guests"].items():
+        tunnels = [_parse_tunnel(via, public_key, address)]
+        if second := entry.get("second-tunnels", {}).get(public_key):
+            tunnels.append(_parse_tunnel(*second))
         guests[name] = GuestEntry(tuple(tunnels), has_names, has_exit, *expiry)
 
     return Inventory(
@@ -171,6 +175,10 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         guest_nets=guest_nets,
         guests=guests,
     )
+
+
+def _parse_tunnel(via: str, public_key: str, address: str) -> Tunnel:
+    return Tunnel(via, parse_public_key(public_key), IPv4Address(address))
 
 
 def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]:
