@@ -13,7 +13,7 @@ DEFAULTS = ("-max_len=8192", "-timeout=25", "-print_final_stats=1")
 
 INSTRUMENTED = (
     *("wesher.common", "wesher.agent.mesh", "wesher.agent.swim", "privhelper"),
-    *("wesher.admin.control", "wesher.gateway", "wesher.owner.local", "wesher.owner.signing"),
+    *("wesher.admin.control", "wesher.admin.guests", "wesher.gateway", "wesher.owner.local", "wesher.owner.signing"),
 )
 
 

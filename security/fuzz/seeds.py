@@ -94,6 +94,7 @@ def main() -> None:
         ("json_messages", text_seeds.list_json_messages()),
         ("guests_file", text_seeds.list_guests_files()),
         ("small_texts", text_seeds.list_small_texts()),
+        ("stored_records", text_seeds.list_stored_records()),
     ):
         if target not in (sys.argv[1:] or TARGETS):
             continue

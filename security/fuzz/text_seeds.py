@@ -91,6 +91,12 @@ def list_guests_files() -> Iterator[bytes]:
     yield f"{text}[peer]\r\npublickey={_KEY} # a comment\r\nallowedips=172.31.87.9".encode()
 
 
+def list_stored_records() -> Iterator[bytes]:
+    for name in ("owner.trusted", "wesher.retired-guests"):
+        for sample in sorted((_GOLDEN.parent / "stored").glob(f"*/{name}")):
+            yield sample.read_bytes()
+
+
 def list_small_texts() -> Iterator[bytes]:
     yield f"{OWNER} anna".encode("utf-16")
     for text in (

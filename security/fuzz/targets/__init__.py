@@ -8,6 +8,7 @@ TARGETS: Final = {
         *("packet", "stream", "codec", "extensions", "lzw", "gob", "node_meta", "state_file", "node", "door"),
         *("helper_protocol", "helper_session", "hosts", "uapi", "relay", "traversal", "carrier", "dns_query"),
         *("dns_response", "mesh_file", "settings_file", "invitation", "json_messages", "guests_file", "small_texts"),
+        "stored_records",
     )
 }
 """The modules by name. They are not imported yet, because atheris instruments a module during its import."""
