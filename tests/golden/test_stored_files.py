@@ -309,6 +309,31 @@ def test_a_later_trust_file_is_called_that_and_left_alone(
     assert json.loads((files / "owner.trusted").read_text()) == content
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [
+        {"publisher": "ssh-ed25519"},
+        {"groups": {"@bob": [5]}},
+        {"logins": {"db1": [None, [], True, ""]}},
+        {"logins": {"db1": ["db1", [5], True, ""]}},
+        {"guest-nets": {"hub1": ["10.63.92.0/22", [5, 51821]]}},
+        {"guests": {"phone": ["hub1", encode_key(bytes(range(32))), "10.63.92.2", False, False, 10**30]}},
+    ],
+    ids=["publisher", "member", "destination", "wrapper", "endpoint", "expiry"],
+)
+def test_a_trust_file_with_a_value_of_the_wrong_kind_is_called_damaged(files: Path, damage: dict[str, object]) -> None:
+    edit_json(files / "owner.trusted", MESH_FILE, **damage)
+    with pytest.raises(CommandError, match="is damaged"):
+        TrustFile(str(files / "owner.trusted"), MESH_FILE).read()
+
+
+@pytest.mark.parametrize("text", [json.dumps({MESH_FILE: None}), "[" * 100_000], ids=["no entry", "nested"])
+def test_a_trust_file_of_another_shape_is_called_damaged(tmp_path: Path, text: str) -> None:
+    (tmp_path / "owner.trusted").write_text(text)
+    with pytest.raises(CommandError, match="is damaged"):
+        TrustFile(str(tmp_path / "owner.trusted"), MESH_FILE).read()
+
+
 @after_a_rollback
 @pytest.mark.parametrize("line", ["# wesher format 3", "suspended bob-phone"])
 def test_a_later_record_of_guests_is_called_that_and_still_takes_revocations(files: Path, line: str) -> None:

@@ -276,7 +276,7 @@ def _take_head(tables: dict[str, Any], locate: Locate) -> Inventory:
     with locate("", "owners"):
         owners = _read_owners(head.get("owners", []), net)
     with locate("", "publisher"):
-        publisher = _read_publisher(head["publisher"]) if "publisher" in head else ""
+        publisher = read_publisher(head["publisher"]) if "publisher" in head else ""
     return Inventory(net=net, owners=owners, publisher=publisher)
 
 
@@ -383,7 +383,7 @@ def _require_text(key: str, value: object, pattern: str = ".+", form: str = "a s
     return value
 
 
-def _read_publisher(value: object) -> str:
+def read_publisher(value: object) -> str:
     """Return the type and the key from the line of an SSH public key file, without its comment."""
     pattern = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ (?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?(?: .*)?"
     text = " ".join(value.split()) if isinstance(value, str) else value

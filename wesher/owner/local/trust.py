@@ -24,12 +24,19 @@ from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Any, Final, NamedTuple, TypeVar
 
 from wesher.common.admission.encoding import encode_key, parse_public_key
-from wesher.common.config.expiry import describe_term, is_extended
+from wesher.common.config.expiry import check_expiry, describe_term, is_extended
 from wesher.common.config.options import Contact
 from wesher.common.config.patterns import NameIndex
 from wesher.common.host.files import read_text, write_file
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet, Tunnel
-from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint, matches
+from wesher.common.mesh_file.inventory import (
+    Inventory,
+    Login,
+    OwnerEntry,
+    make_ssh_fingerprint,
+    matches,
+    read_publisher,
+)
 from wesher.common.output.messages import CommandError
 from wesher.common.parsing.formats import LaterFormat, StoredFile
 
@@ -60,8 +67,8 @@ class TrustFile:
 
     def read(self) -> Inventory:
         """Return what is trusted of the mesh file, which is empty if the user has never reviewed it."""
-        entry = self._read_all().get(self.mesh_file)
-        return Inventory() if entry is None else self._parse(entry)
+        entries = self._read_all()
+        return self._parse(entries[self.mesh_file]) if self.mesh_file in entries else Inventory()
 
     def list_all(self) -> list[Inventory]:
         """Return what is trusted of each mesh file."""
@@ -105,7 +112,7 @@ class TrustFile:
             yield
         except LaterFormat as error:
             raise CommandError(str(error)) from None
-        except (AttributeError, KeyError, TypeError, ValueError):
+        except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
             raise CommandError(f"{self.path} is damaged; delete it, and run: wesher-owner trust") from None
 
 
@@ -151,12 +158,12 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
     for name, fields in entry["logins"].items():
         if fields:
             destination, wrapper, needs_root, instance = fields
-            nodes[name] = Login(destination, tuple(wrapper), needs_root, instance)
+            nodes[name] = Login(_require_text(destination), tuple(map(_require_text, wrapper)), needs_root, instance)
 
     guest_keys = {name: parse_public_key(key) for name, key in entry.get("guest-keys", {}).items()}
     guest_nets = {}
     for name, (net, (host, port)) in entry["guest-nets"].items():
-        guest_nets[name] = GuestNet(IPv4Network(net), Contact(host, port), guest_keys.get(name))
+        guest_nets[name] = GuestNet(IPv4Network(net), Contact(_require_text(host), port), guest_keys.get(name))
 
     guests = {}
     # `expiry` has one item, or none in format 1.
@@ -164,13 +171,14 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         tunnels = [_parse_tunnel(via, public_key, address)]
         if second := entry.get("second-tunnels", {}).get(public_key):
             tunnels.append(_parse_tunnel(*second))
-        guests[name] = GuestEntry(tuple(tunnels), has_names, has_exit, *expiry)
+        expires_at = check_expiry(expiry[0]) if expiry not in ([], [None]) else None
+        guests[name] = GuestEntry(tuple(tunnels), has_names, has_exit, expires_at)
 
     return Inventory(
         net=ip_network(entry["overlay-net"]) if entry["overlay-net"] else None,
         owners=[OwnerEntry.parse(line) for line in entry["owners"]],
-        publisher=entry["publisher"],
-        groups=entry["groups"],
+        publisher=read_publisher(entry["publisher"]) if entry["publisher"] else "",
+        groups={group: list(map(_require_text, members)) for group, members in entry["groups"].items()},
         nodes=nodes,
         guest_nets=guest_nets,
         guests=guests,
@@ -179,6 +187,12 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
 
 def _parse_tunnel(via: str, public_key: str, address: str) -> Tunnel:
     return Tunnel(via, parse_public_key(public_key), IPv4Address(address))
+
+
+def _require_text(value: object) -> str:
+    if not isinstance(value, str):
+        raise TypeError(type(value).__name__)
+    return value
 
 
 def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[Difference]:
