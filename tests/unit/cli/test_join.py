@@ -70,6 +70,7 @@ def test_a_host_that_has_joined_refuses_a_token_if_it_obeys_somebody_else_too(
 ) -> None:
     service = Mock(interface="wgoverlay", settings_file=str(tmp_path / "settings"))
     service.unit.options = Settings()
+    service.read_settings.return_value = ""
     service.get_option = lambda name: "web-1" if name == "WESHER_NODE_NAME" else ""
     service.find_setting = lambda name, _: f"{OWNER.option},{SERVER.option}" if name == "WESHER_OWNER" else ""
     monkeypatch.setattr(join, "find_service", lambda _: service)
