@@ -4,6 +4,9 @@ A managed line ends with a banner that names the interface. The Go wesher writes
 
     <overlay address> TAB <name> TAB # ! managed automatically by wesher interface <iface> LF
 
+Each *further name* of an address has such a line too, so that it can change without touching another. Those lines come
+last, because a reverse lookup takes the first one for the address.
+
 Resolvers read the file at any time and take no lock, and the helper may be killed at any time. So every single write
 has to leave a file that is correct, and these are the means:
 
@@ -24,7 +27,7 @@ import os
 import re
 import struct
 import time
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
@@ -100,8 +103,10 @@ class HostsFile:
         """Return the names in the operator's lines, in lower case."""
         return parse_names(self._read())
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
-        """Make `names` our only lines, and return whether a line had to be added.
+    def write(
+        self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
+    ) -> bool:
+        """Make `names` and the `further` ones our only lines, and return whether a line had to be added.
 
         `at_exit` marks the last write, which waits for the disk. If it leaves no names, it may move other lines.
 
@@ -110,7 +115,8 @@ class HostsFile:
         if self.is_replaced():  # the new file may hold a copy of our lines, but we can't open it
             raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
 
-        wanted_lines = {self._encode_line(address, name) for address, name in names.items()}
+        first_lines = {self._encode_line(address, name) for address, name in names.items()}
+        wanted_lines = first_lines | {self._encode_line(address, name) for name, address in further.items()}
         content = self._read()
         if not at_exit and self._is_up_to_date(content, wanted_lines):
             return False
@@ -128,28 +134,30 @@ class HostsFile:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
             # A resolver can miss a line that moves, and would then ask the DNS for the node's name.
-            self._cut_out_disabled(may_move_all=at_exit and not names)
-            self._add_lines(missing_lines)
+            self._cut_out_disabled(may_move_all=at_exit and not wanted_lines)
+            self._add_lines(missing_lines & first_lines)
+            self._add_lines(missing_lines - first_lines, after=first_lines)
         finally:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
                 os.fsync(self._fd)
         return bool(missing_lines)
 
-    def disable(self, address: Address, *, except_for: str = "") -> None:
-        """Disable our lines for `address`, except the one with the name `except_for`."""
+    def disable(self, address: Address, *, except_for: Collection[str] = ()) -> None:
+        """Disable our lines for `address`, except those with the names in `except_for`."""
         for offset in self.find_lines(address, except_for=except_for):
             self._pwrite(b"#", offset)
 
-    def find_lines(self, address: Address, *, except_for: str) -> Iterator[int]:
-        """Yield the offsets of our enabled lines for `address`, except the one with the name `except_for`."""
+    def find_lines(self, address: Address, *, except_for: Collection[str]) -> Iterator[int]:
+        """Yield the offsets of our enabled lines for `address`, except those with the names in `except_for`."""
+        spared_lines = {self._encode_line(address, name) for name in except_for}
         content = self._read()
         address_field = f"{address}\t".encode("ascii")
 
         offset = content.find(address_field)
         while offset >= 0:
             line = self._enabled_line.match(content, offset)  # None unless one of our enabled lines starts there
-            if line is not None and line.group() != self._encode_line(address, except_for):
+            if line is not None and line.group() not in spared_lines:
                 yield line.start()
             offset = content.find(address_field, offset + 1)
 
@@ -258,20 +266,24 @@ class HostsFile:
         # lines
         self._cut_off(tail_start + len(lines), file_end)
 
-    def _add_lines(self, lines: Set[bytes]) -> None:
-        """Write `lines` over disabled ones where they fit, and append the others."""
-        unplaced_lines = self._fill_gaps(lines)
+    def _add_lines(self, lines: Set[bytes], after: Set[bytes] = frozenset()) -> None:
+        """Write `lines` over disabled ones where they fit, and append the others. All come `after` those lines."""
+        unplaced_lines = self._fill_gaps(lines, after)
         if unplaced_lines:
             self._append(b"".join(unplaced_lines), sync=False)
 
-    def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
+    def _fill_gaps(self, lines: Set[bytes], after: Set[bytes]) -> list[bytes]:
         """Write `lines` over disabled ones, and return those that fit nowhere."""
         if not lines:
             return []
 
+        content = self._read()
+        start = max((line.end() for line in self._enabled_line.finditer(content) if line.group() in after), default=0)
+
         unplaced_lines = sorted(lines)
-        for gap in self._list_gaps_after_operators_lines(self._read()):
-            if gap.group().endswith(self._line_end):  # an editor may have added white space, or removed the last LF
+        for gap in self._list_gaps_after_operators_lines(content):
+            is_intact = gap.group().endswith(self._line_end)  # an editor may have added white space, or removed the LF
+            if is_intact and gap.start() >= start:
                 unplaced_lines = self._fill_gap(gap, unplaced_lines)
         return unplaced_lines
 

@@ -44,7 +44,7 @@ from typing import TYPE_CHECKING, Final
 from privhelper import protocol, rules
 from privhelper.addressing import Address, Network
 from privhelper.names import Names
-from privhelper.options import AccessRule, Pinned
+from privhelper.options import AccessRule, Alias, Pinned
 from privhelper.owner import is_signed, revocation_statement
 from privhelper.peer_table import PeerTable
 from privhelper.protocol import LEARNED, Op, Peer, Topic, Violation
@@ -79,6 +79,7 @@ class NewRules:
     preparation: "Sequence[Sequence[Change]]"  # adds the sets and chains that they need, which no rule uses yet
     switch: "Sequence[Change]"
     greeting: bytes = field(repr=False)
+    aliases: tuple[Alias, ...] = ()
 
 
 @dataclass(eq=False)
@@ -265,7 +266,7 @@ class Mesh:
     # --- what happens without the agent
 
     def replace_rules(self, new: NewRules) -> None:
-        """Put root's new access rules in force. If this raises OSError, the old ones still are.
+        """Put root's new access rules and aliases in force. If this raises OSError, the old ones still are.
 
         The new sets are filled before the one transaction that switches to them, so each packet is judged either by the
         old rules or by the new ones. An unconfirmed peer has no name, and only joins them once it is set again.
@@ -275,7 +276,7 @@ class Mesh:
         if bool(new.allow) != bool(self.pinned.allow):
             raise OSError(errno.EINVAL, "turning filtering on or off takes a restart")
 
-        pinned = replace(self.pinned, allow=new.allow)
+        pinned = replace(self.pinned, allow=new.allow, aliases=new.aliases)
         if self.access is not None:
             self.access.prepare(new.sets, new.preparation)
             old_patterns = {rule.pattern for rule in self.pinned.allow}
@@ -285,6 +286,9 @@ class Mesh:
 
         self.pinned = pinned
         self.greeting = new.greeting
+        self.names.set_aliases(new.aliases)
+        with suppress(OSError):  # `check` tries again
+            self.write_names()
 
     def check(self) -> None:
         """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs regularly,

@@ -20,9 +20,12 @@ places:
 `entries` and `_address_of` are always exact inverses, so an address has at most one name, and a name at most one
 address, whatever its case. The other three lag behind: the record matches `entries` after a successful `save`, and the
 hosts file and `report` do after a successful `write`. The exception is `vacate`, which disables a line at once.
+
+*Further names* are root's aliases, and the names with the extra suffix. They have lines of their own but no state:
+each `write` derives them from `entries`, so they come and go with the name of their node.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum, auto
 from ipaddress import ip_address
@@ -30,7 +33,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from privhelper import rules
 from privhelper.addressing import Address
-from privhelper.options import Pinned
+from privhelper.options import Alias, Pinned
 from privhelper.owner import get_token_prefix_length, list_revocable_keys
 from privhelper.protocol import NAME, Peer
 from privhelper.rules import HostsVerdict
@@ -77,10 +80,18 @@ class Names:
         self._pinned = pinned
         self._record = record
         self._address_of: dict[str, Address] = {}  # by hosts name, in lower case
+        self.set_aliases(pinned.aliases)
 
         for line in sorted(filter(str.isascii, record.saved)):
             with suppress(ValueError):  # a damaged line
                 self._restore(line)
+
+    def set_aliases(self, aliases: Iterable[Alias]) -> None:
+        """Replace the aliases, as of the next `write`."""
+        self._aliases = {alias.name: alias for alias in aliases}
+        self._aliases_of: dict[str, list[str]] = {}  # their hosts names, by the name of their node
+        for alias in self._aliases.values():
+            self._aliases_of.setdefault(alias.node, []).extend(self._spell(alias.name))
 
     def is_reserved(self, address: Address, peer: Peer | None = None) -> bool:
         """Return whether `address` has a name that is protected from `peer`, or from this node if `peer` is None."""
@@ -121,11 +132,11 @@ class Names:
         """
         if self.hosts is None or not self.hosts.is_replaced():
             return True
-        other_lines = list(self.hosts.find_lines(address, except_for=rules.add_suffix(self._pinned, except_for)))
+        other_lines = list(self.hosts.find_lines(address, except_for=self._list_hosts_names(except_for)))
         return not other_lines
 
     def vacate(self, address: Address, *, except_for: str = "") -> bool:
-        """Remove every name but `except_for` from `address`, and return whether there may have been such a name.
+        """Remove from `address` every name but those of the node `except_for`, and return whether there may be one.
 
         Call this before a node gets the address. The hosts file changes at once, because the agent may never send
         WRITE_HOSTS. Without a hosts file, nothing happens, so any entry goes on reserving the address.
@@ -137,7 +148,7 @@ class Names:
 
         self.release(address)
         with suppress(OSError):  # a broken hosts file must not stop the tunnels
-            self.hosts.disable(address, except_for=rules.add_suffix(self._pinned, except_for))
+            self.hosts.disable(address, except_for=self._list_hosts_names(except_for))
         return True
 
     def claim(self, peer: Peer) -> None:
@@ -217,8 +228,8 @@ class Names:
     def write(self, *, held: Collection[Address], own_address: Address | None = None, at_exit: bool = False) -> bool:
         """Make the acceptable names our only lines in the hosts file, and return whether a line had to be added.
 
-        A name gets no line if the rules refuse it, if the operator's lines have it, or if it is this host's name. With
-        `own_address`, this node may get a line too. Raises OSError if the file can't be read or written.
+        A name gets no line if the rules refuse it, if the operator's lines have it, or if it is this host's name or an
+        alias. With `own_address`, this node may get a line too. Raises OSError if the file can't be read or written.
 
         `held` has the addresses whose peer is gone. Their names still get a line. This also sets `self.report`, which
         tells the agent about those names, and about the ones that got no line.
@@ -226,6 +237,7 @@ class Names:
         if self.hosts is None:
             return False
         operators_names = self.hosts.read_taken_names()
+        taken_names = operators_names | self.hosts.host_names
 
         lines = {}
         report = []
@@ -233,7 +245,7 @@ class Names:
             lower_name = entry.hosts_name.lower()
             if entry.verdict is not HostsVerdict.ACCEPTED:
                 report.append(entry.encode_report(entry.verdict))
-            elif lower_name in operators_names or lower_name in self.hosts.host_names:
+            elif lower_name in taken_names or lower_name.partition(".")[0] in self._aliases:
                 report.append(entry.encode_report(HostsVerdict.TAKEN))
             else:
                 lines[address] = entry.hosts_name
@@ -244,8 +256,51 @@ class Names:
         if own_address is not None and own_name and own_name.lower() not in operators_names:
             lines[own_address] = own_name
 
+        taken_names |= {name.lower() for name in lines.values()}
+        further = {name: at for name, at in self._find_further_names(own_address).items() if name not in taken_names}
+
         self.report = b"".join(report)
-        return self.hosts.write(lines, at_exit=at_exit)
+        return self.hosts.write(lines, further, at_exit=at_exit)
+
+    def _find_further_names(self, own_address: Address | None) -> dict[str, Address]:
+        """Return the address of each further name that has a safe one."""
+        nodes = {entry.name.lower(): address for address, entry in self.entries.items()}
+        acceptable = [entry.name.lower() for entry in self.entries.values() if entry.verdict is HostsVerdict.ACCEPTED]
+
+        # While this node has no address, its own aliases must not fall through to the DNS either.
+        own_name = self._pinned.node_name.lower()
+        nodes[own_name] = own_address or rules.LOOPBACK
+        if own_address is not None and rules.judge_host_name(own_name) is HostsVerdict.ACCEPTED:
+            acceptable.append(own_name)
+
+        # Of db1 and db1.example.com, the first gets db1.mesh.
+        further: dict[str, Address] = {}
+        for node in sorted(acceptable, key=lambda node: (node.count("."), node)):
+            label, _, _ = node.partition(".")
+            if self._pinned.extra_suffix and label not in self._aliases:
+                further.setdefault(f"{label}.{self._pinned.extra_suffix}", nodes[node])
+
+        # Outside these subnets, a host's address would lead to whichever network this one is in, unencrypted.
+        subnets = (*self._pinned.accepted_subnets, *self._pinned.advertised)
+        for name, node, address in self._aliases.values():
+            if address is not None and rules.covers(subnets, address):
+                further |= dict.fromkeys(self._spell(name), address)
+            elif node in nodes:
+                further |= dict.fromkeys(self._spell(name), nodes[node])
+        return further
+
+    def _spell(self, name: str) -> list[str]:
+        """Return the hosts names that a node called `name` can have, apart from its aliases."""
+        hosts_names = [rules.add_suffix(self._pinned, name)]
+        if self._pinned.extra_suffix:
+            hosts_names.append(f"{name.lower().partition('.')[0]}.{self._pinned.extra_suffix}")
+        return hosts_names
+
+    def _list_hosts_names(self, node: str) -> list[str]:
+        """Return all the names in the hosts file that may point to `node`."""
+        is_alias = node.lower().partition(".")[0] in self._aliases
+        own_names = [] if is_alias else self._spell(node)
+        return own_names + self._aliases_of.get(node.lower(), [])
 
     def save(self) -> None:
         """Release the names that root has erased from the record, and record the others."""
@@ -263,7 +318,9 @@ class Names:
     def _may_stay_held(self, address: Address, idle_s: float) -> bool:
         """Return whether `address` has a name that is still worth holding after `idle_s` without a tunnel."""
         entry = self.entries.get(address)
-        return entry is not None and entry.verdict is HostsVerdict.ACCEPTED and idle_s <= HELD_FOR_S[entry.admission]
+        if entry is None or idle_s > HELD_FOR_S[entry.admission]:
+            return False
+        return entry.verdict is HostsVerdict.ACCEPTED or entry.name.lower() in self._aliases_of
 
     def _restore(self, line: str) -> None:
         """Add the entry that a `line` of the record describes. Raises ValueError if the line is damaged."""

@@ -1,5 +1,5 @@
 """The options that the administrator *pinned* before the agent started. No request can change any of them, and
-only root can replace the access rules (reload.py)."""
+only root can replace the access rules and the aliases (reload.py)."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -32,6 +32,14 @@ class AccessRule(NamedTuple):
         return self.pattern.split("+")
 
 
+class Alias(NamedTuple):
+    """An entry of --aliases: a further name for a `node`, or for the host at `address`. Both names are lower-case."""
+
+    name: str
+    node: str = ""
+    address: Address | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Pinned:
     node_name: str
@@ -53,6 +61,9 @@ class Pinned:
     allow: tuple[AccessRule, ...] = ()  # without any, nothing that comes from a tunnel is filtered
     inside: tuple[Network, ...] = ()  # the subnets that this host is inside, according to --inside
     own_subnets: tuple[Network, ...] = ()  # the parts of accepted subnets that it is a gateway for
+    advertised: tuple[Network, ...] = ()  # all the subnets that it is a gateway for
+    aliases: tuple[Alias, ...] = ()
+    extra_suffix: str = ""  # with `mesh`, the node db1 is also in the hosts file as db1.mesh
 
     @property
     def own_range(self) -> Network:
@@ -95,9 +106,15 @@ def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
         AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
     )
     fields["allow"] = tuple(read_access_rule(*rule) for rule in values["allow"])
-    for name in ("inside", "own_subnets"):  # the agent isn't told these
+    fields["aliases"] = tuple(read_alias(*alias) for alias in values.get("aliases", ()))
+    for name in ("inside", "own_subnets", "advertised"):  # the agent is told neither these nor the aliases
         fields[name] = tuple(map(ip_network, values.get(name, ())))
     return fields
+
+
+def read_alias(name: str, node: str, address: str | None) -> Alias:
+    """Given the fields of an `Alias` as parsed JSON, return it."""
+    return Alias(name, node, ip_address(address) if address else None)
 
 
 def read_access_rule(pattern: str, ports: list[Any], destination: str | None = None) -> AccessRule:

@@ -1,4 +1,4 @@
-"""New access rules for a running helper, which only root can give it.
+"""New access rules and aliases for a running helper, which only root can give it.
 
 Root writes them to a file that we have inherited read-only, empties the *receipt*, and sends SIGHUP. The agent has no
 part in this: it can write neither file, and a signal is handled before any request.
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from privhelper.log import Log
 from privhelper.mesh import Mesh, NewRules
 from privhelper.netlink import Change
-from privhelper.options import read_access_rule
+from privhelper.options import read_access_rule, read_alias
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +58,7 @@ def _decode(text: bytes, greeting: bytes) -> NewRules:
             preparation=[_decode_transaction(changes) for changes in values["preparation"]],
             switch=_decode_transaction(values["switch"]),
             greeting=json.dumps(json.loads(greeting) | values["greeting"]).encode("ascii"),
+            aliases=tuple(read_alias(*alias) for alias in values["aliases"]),
         )
     except (KeyError, TypeError, ValueError):
         raise OSError(errno.EBADMSG, "their file is malformed") from None

@@ -291,6 +291,7 @@ class FakeHosts:
     kernel: Kernel = field(default_factory=Kernel)
     taken: frozenset[str] = frozenset()
     lines: tuple[tuple[Address, str], ...] = ()
+    further: dict[str, Address] = field(default_factory=dict)
     host_names: frozenset[str] = frozenset()
     unreadable: bool = False
     replaced: bool = False
@@ -305,21 +306,26 @@ class FakeHosts:
             raise OSError(errno.EIO, "the file cannot be read")
         return self.taken
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
+    def write(
+        self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
+    ) -> bool:
         if self.replaced:
             raise OSError(errno.ESTALE, "the hosts file was replaced")
-        was_missing = not names.items() <= set(self.lines)
-        if at_exit or set(self.lines) != names.items():
+        was_missing = not names.items() <= set(self.lines) or not further.items() <= self.further.items()
+        if at_exit or set(self.lines) != names.items() or self.further != further:
             self.kernel.step("hosts", tuple(names.items()))
             self.lines = tuple(names.items())
+            self.further = dict(further)
         return was_missing
 
-    def find_lines(self, address: Address, *, except_for: str) -> list[int]:
-        return [number for number, (at, name) in enumerate(self.lines) if at == address and name != except_for]
+    def find_lines(self, address: Address, *, except_for: Collection[str]) -> list[int]:
+        lines = [*self.lines, *((at, name) for name, at in self.further.items())]
+        return [number for number, (at, name) in enumerate(lines) if at == address and name not in except_for]
 
-    def disable(self, address: Address, *, except_for: str = "") -> None:
+    def disable(self, address: Address, *, except_for: Collection[str] = ()) -> None:
         """Like the real one, this works on a full disk, so the kernel doesn't refuse it."""
-        self.lines = tuple((at, name) for at, name in self.lines if at != address or name == except_for)
+        self.lines = tuple((at, name) for at, name in self.lines if at != address or name in except_for)
+        self.further = {name: at for name, at in self.further.items() if at != address or name in except_for}
 
 
 @dataclass

@@ -133,9 +133,11 @@ class Hosts(HostsFile):
             raise OSError(5, "unreadable")
         return super().read_taken_names()
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
+    def write(
+        self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
+    ) -> bool:
         self.kernel.step("hosts", tuple(names.items()))
-        return super().write(names, at_exit=at_exit)
+        return super().write(names, further, at_exit=at_exit)
 
 
 class Life:

@@ -20,7 +20,9 @@ from privhelper.hosts import OLD_BANNER, HostsFile, make_banner
 
 INTERFACE: Final = "wgoverlay"
 LINES: Final = {ip_address("10.1.2.3"): "node-b", ip_address("fd00::1"): "node-c.mesh.example"}
+FURTHER: Final = {"a": ip_address("10.1.2.3")}
 OURS: Final = (
+    b"10.1.2.3\ta\t# ! managed automatically by wesher interface wgoverlay\n",
     b"10.1.2.3\tnode-b\t# ! managed automatically by wesher interface wgoverlay\n",
     b"fd00::1\tnode-c.mesh.example\t# ! managed automatically by wesher interface wgoverlay\n",
 )
@@ -47,13 +49,13 @@ def check(data: bytes) -> None:
         names = hosts.read_taken_names()
         assert all(name == name.lower() and name and set(name).isdisjoint(" \t\n\v\f\r\0#") for name in names)
 
-        hosts.write(LINES)
+        hosts.write(LINES, FURTHER)
         new = path.read_bytes()
         on = [line for line in _lines(new) if _is_ours(line, alone=alone) and not line.startswith(b"#")]
         assert sorted(on) == sorted(OURS), "our lines are not those asked for"
         assert hosts.read_taken_names() == names
 
-        hosts.write(LINES)
+        hosts.write(LINES, FURTHER)
         assert path.read_bytes() == new, "written twice is not written once"
 
         hosts.write({}, at_exit=True)

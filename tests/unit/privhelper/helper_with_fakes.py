@@ -8,7 +8,7 @@ from typing import Self
 
 from privhelper.addressing import Address, derive
 from privhelper.mesh import NewRules
-from privhelper.options import AccessRule, Pinned
+from privhelper.options import AccessRule, Alias, Pinned
 from privhelper.protocol import LEARNED, NAME, Op, Peer, Topic, decode_request
 from privhelper.repairs import Repairs
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings, add_suffix
@@ -125,12 +125,12 @@ class Helper:
         self.now += seconds
         self.check()
 
-    def reload(self, allow: tuple[AccessRule, ...]) -> None:
-        """Give the running helper new access rules, as root does. Raises OSError."""
+    def reload(self, allow: tuple[AccessRule, ...], aliases: tuple[Alias, ...] = ()) -> None:
+        """Give the running helper new access rules and aliases, as root does. Raises OSError."""
         patterns = {rule.pattern: rule.pattern for rule in allow}
         preparation = [[pattern] for pattern in patterns if pattern not in self.machine.access.sets]
-        self.mesh.replace_rules(NewRules(allow, patterns, preparation, allow, self.mesh.greeting))
-        self.pinned = replace(self.pinned, allow=allow)
+        self.mesh.replace_rules(NewRules(allow, patterns, preparation, allow, self.mesh.greeting, aliases))
+        self.pinned = replace(self.pinned, allow=allow, aliases=aliases)
 
     # --- requests
 

@@ -410,9 +410,9 @@ def test_a_line_that_another_program_has_altered_is_written_again(content: bytes
         assert sorted(ours_in(path.read_bytes())) == LINES[:2]
 
 
-@pytest.mark.parametrize(("except_for", "staying"), [("", []), ("other", []), ("node-a", LINES[:1])])
+@pytest.mark.parametrize(("except_for", "staying"), [([], []), (["other"], []), (["node-a", "wiki"], LINES[:1])])
 def test_the_lines_for_one_address_are_disabled_without_a_lock_or_disk_space(
-    except_for: str, staying: list[bytes]
+    except_for: list[str], staying: list[bytes]
 ) -> None:
     similar = [line("longer", "110.0.0.1"), line("later", "10.0.0.11")]
     theirs = b"10.0.0.1\toperator\n" + line("x", "10.0.0.1", "wg9")
@@ -954,3 +954,46 @@ def test_a_file_that_grows_just_before_it_is_read_is_read_in_full() -> None:
         path.write_bytes(b"192.168.1.1 git\n192.168.1.2 mail\n")
         with mock.patch.object(os, "fstat", return_value=before):
             assert file.read_taken_names() == {"git", "mail"}
+
+
+# --- further names ---------------------------------------------------------------------------------------------------
+
+
+@given(
+    st.lists(st.dictionaries(st.sampled_from([A, B, C]), st.sets(st.sampled_from(["a", "wiki", "x" * 40]))), max_size=8)
+)
+def test_further_names_follow_the_first_of_their_address_and_never_move_it(history: list[dict[Line, set[str]]]) -> None:
+    """A reverse lookup takes the first line. The file is too large for lines to move."""
+    with hosts_file(b"#" * 2000 + b"\n") as (path, file):
+        for nodes in history:
+            further = {f"{name}.{node}": address for (address, node), names in nodes.items() for name in names}
+            before = path.read_bytes()
+            file.write(dict(nodes.keys()), further)
+
+            content = path.read_bytes()
+            assert len(ours_in(content)) == len(nodes) + len(further)
+            for address, node in nodes:
+                own_line = line(node, str(address))
+                assert content.index(f"\n{address}\t".encode()) + 1 == content.index(own_line)
+                assert before.find(b"\n" + own_line) in (-1, content.index(b"\n" + own_line))
+
+
+def test_further_names_that_come_and_go_do_not_make_the_file_grow() -> None:
+    with hosts_file(b"#" * 2000 + b"\n") as (path, file):
+        sizes = []
+        for number in range(100, 400):
+            nodes = {
+                ip_address(f"10.0.{each // 100}.{each % 100 + 100}"): f"n{each}" for each in range(number, number + 9)
+            }
+            file.write(nodes, {f"{name}.mesh": address for address, name in nodes.items()})
+            sizes.append(path.stat().st_size)
+        assert max(sizes) - 2000 < 2 * (sizes[0] - 2000)
+
+
+def test_a_program_that_knows_no_further_names_removes_their_lines() -> None:
+    """That is an earlier release after a rollback, and the Go wesher. Both go by the banner."""
+    with hosts_file(b"127.0.0.1 localhost\n") as (path, file):
+        file.write(dict([A]), {"node-a.mesh": A[0], "nas": ip_address("192.168.7.20")})
+        assert ours_in(path.read_bytes()) == [LINES[0], line("node-a.mesh", "10.0.0.1"), line("nas", "192.168.7.20")]
+        file.write(dict([A]))
+        assert path.read_bytes() == b"127.0.0.1 localhost\n" + LINES[0]

@@ -701,7 +701,7 @@ def test_the_hosts_file_is_told_which_write_is_the_last(is_service: bool) -> Non
     helper = Helper().configured(A)
     with mock.patch.object(helper.hosts, "write") as write:
         helper.stop(is_service=is_service)
-    write.assert_called_once_with(mock.ANY, at_exit=True)
+    write.assert_called_once_with(mock.ANY, {}, at_exit=True)
 
 
 def test_the_service_stops_without_an_error_if_the_hosts_file_was_replaced() -> None:
