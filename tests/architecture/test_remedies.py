@@ -26,7 +26,8 @@ WITHOUT_TRIAL = {
         NO_CONTACT_ANSWERS ONLY_MEMBER NO_TUNNEL_ANSWER FAILED_TOGETHER IN_OTHER_NETWORK
         HIDDEN_FAILED_TOGETHER NETWORK_SILENT GATEWAY_NO_CARRIER NOT_WESHER CONTACT_UNRESOLVED
         SEEKING_ORIGINAL ONLY_TCP BOTH_PORTS_SILENT NO_PATH_FOR_IPV6 NODE_DOWN""",
-    "it only takes commands of wesher-owner, and tests/unit/owner runs them": "GUEST_REVOKED MEMBER_LACKS_ROUTE",
+    "it only takes commands of wesher-owner, and tests/unit/owner runs them": """
+        GUEST_REVOKED MEMBER_LACKS_ROUTE FILE_LACKS_ALIAS GUEST_WITHOUT_NAMES""",
     "the test machines share one kernel, and cannot load a module or reboot": """
         NEEDS_NET_ADMIN NO_KERNEL_WIREGUARD NO_WIREGUARD_INSTALLED NO_WIREGUARD NO_WIREGUARD_GO MODULES_REMOVED""",
     "only an attacker or another version causes it": """

@@ -37,6 +37,7 @@ UNCONFINED_COMMANDS = {
     "/bin/sh /usr/lib/wesher/await-mounts ": "follows root's own paths, and writes to /run itself",
     "/bin/sh -c 'PATH=/usr/bin:/bin; [ $SERVICE_RESULT = success ]": "writes to /run itself",
     "/bin/sh /usr/lib/wesher/guard-rules ": "reads the helper's settings, without following a link",
+    "/bin/sh -c 'exec </dev/null >&2; [ -z ": "runs resolvectl with root's settings, and writes to /run itself",
     "/usr/bin/wesher service refresh %n": "follows no link in the agent's directory, and writes as the helper's user",
     "/usr/bin/wesher service load wesher": "reads root's settings, and writes to /run itself",
     "sh -c 'grep -Eqs ": "reads root's settings, and only lists the watcher's files",

@@ -133,7 +133,7 @@ def test_a_machine_joins_the_mesh_after_each_boot(
         plug_in(machine, lan, "port101")
         await_mesh(machine, member, "after a power cut")
         assert public_key(machine) != key
-        assert machine.run_ok("sh", "-c", "grep -c 'managed automatically' /etc/hosts").strip() == "1"
+        assert machine.run_ok("sh", "-c", "grep -c 'managed automatically' /etc/hosts").strip() == "3"
         machine.run("systemctl", "stop", AGENT, HELPER)
         until(lambda: states(member)["node1"] == "left", 10, "what is switched off in order has left")
 

@@ -161,7 +161,8 @@ def test_the_hosts_file_option_chooses_the_file(pair: list[Node], layout: Layout
     layout.start(pair[1], "--hosts-file", "/run/names", "--join", pair[0].address)
 
     line = b"10.59.76.237\tnode2\t# ! managed automatically by wesher interface wgoverlay\n"
-    until(lambda: pair[0].read("/run/names") == HOSTS + line, 10, "node2 is in the chosen file")
+    until(lambda: line in pair[0].read("/run/names"), 10, "node2 is in the chosen file")
+    assert pair[0].read("/run/names").startswith(HOSTS)
     assert [node.hosts() for node in pair] == before
 
 

@@ -154,7 +154,7 @@ def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) 
             agent.write()
             assert [H.TAKEN, H.ACCEPTED] == [agent.read_name_verdict(peer) for peer in (ALPHA, BETA)]
             assert machine.node.hosts().startswith(added)
-            assert [machine.node.hosts().count(peer.name.encode()) for peer in (ALPHA, BETA)] == [0, 1]
+            assert [machine.node.hosts().count(f"\t{peer.name}\t".encode()) for peer in (ALPHA, BETA)] == [0, 1]
         finally:
             machine.node.write_hosts(HOSTS)
         agent.write()

@@ -7,7 +7,7 @@ import hashlib
 import json
 import re
 import socket
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 from typing import Any, TypeVar
 
@@ -82,13 +82,20 @@ def pings_by_name(node: Node, other: Node) -> bool:
     return node.resolve(other.name) == managed_names(node)[other.name] and node.ping(other.name)
 
 
+def select_first_lines(lines: Iterable[str]) -> list[str]:
+    """Return the enabled ones among wesher's hosts lines, without the second lines in `.mesh`. If all are in that
+    domain, it is the hosts suffix, and they stay."""
+    enabled = [line for line in lines if not line.startswith("#")]
+    return [line for line in enabled if not line.split()[1].endswith(".mesh")] or enabled
+
+
 def managed_names(node: Node, interface: str = INTERFACE) -> dict[str, str]:
     """Return the overlay address of each other node's name in the hosts lines that wesher manages for `interface`."""
     banner = f"# ! managed automatically by wesher interface {interface}"
-    lines = [line for line in node.hosts().decode().splitlines() if line.endswith(banner) and not line.startswith("#")]
+    lines = select_first_lines(line for line in node.hosts().decode().splitlines() if line.endswith(banner))
     names = {line.split()[1]: line.split()[0] for line in lines}
 
-    has_own_names = any(name.startswith(f"{node.name}.") for name in names)
+    has_own_names = any(name.startswith(f"{node.name}.") or name.endswith(".mesh") for name in names)
     own_addresses = overlay_addresses(node, interface) if has_own_names else ()
     return {name: address for name, address in names.items() if address not in own_addresses}
 

@@ -131,7 +131,8 @@ def is_mesh(nodes: Sequence[Node], held: Mapping[str, Sequence[str]]) -> bool:
 def list_names(node: Node) -> list[str]:
     """Return the names that any wesher has put into the hosts file. Go 0.2.6 marks its lines differently."""
     lines = node.hosts().decode().lower().splitlines()
-    return sorted(line.split()[1] for line in lines if "# ! managed automatically" in line and line[0] != "#")
+    names = [line.split()[1] for line in lines if "# ! managed automatically" in line and line[0] != "#"]
+    return sorted(name for name in names if not name.endswith(".mesh"))
 
 
 if __name__ == "__main__":

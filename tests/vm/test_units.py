@@ -306,7 +306,8 @@ def test_only_a_leave_unblocks_addresses(peer: Node) -> None:
 
 def managed_names_here() -> dict[str, str]:
     """Return the overlay address of each member in this machine's hosts file."""
-    lines = [line.split() for line in Path("/etc/hosts").read_text().splitlines() if "managed automatically" in line]
+    managed = [line for line in Path("/etc/hosts").read_text().splitlines() if "managed automatically" in line]
+    lines = [line.split() for line in managed if ".mesh\t" not in line]
     return {name: address for address, name, *_ in lines}
 
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 from privhelper.addressing import Network
 from privhelper.options import Pinned
 from wesher.common.config.guests import GuestAddress
+from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import (
     FALSE_VALUES,
     HELPER_OPTIONS,
@@ -59,6 +60,7 @@ class HelperArguments:
     log_level: str
     log_format: str
     guests: tuple[GuestAddress, ...] = ()
+    split_dns: tuple[SplitDomain, ...] = ()
     routes: tuple[Network, ...] = ()  # the agent's, to which the guard lets the other nodes through
     forward_from: tuple[Network, ...] = ()
     allowed_cluster_port: str = ""  # with --allow, the agent's variable, so that a change of it changes the digest
@@ -71,8 +73,8 @@ class HelperArguments:
 
     @property
     def fixed_digest(self) -> str:
-        """Like `digest`, for the options that only a restart can change: all but the access rules and the guests."""
-        return replace(self, pinned=replace(self.pinned, allow=()), guests=()).digest
+        """Like `digest`, for the options that only a restart can change: all but the rules, guests and aliases."""
+        return replace(self, pinned=replace(self.pinned, allow=(), aliases=()), guests=()).digest
 
 
 def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> HelperArguments:
@@ -117,6 +119,7 @@ def read_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Helpe
         log_level=options.log_level,
         log_format=options.log_format,
         guests=options.guests,
+        split_dns=options.split_dns,
         routes=tuple(route.network for route in options.routes),
         forward_from=options.forward_from,
         allowed_cluster_port=allowed_cluster_port,

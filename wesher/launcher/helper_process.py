@@ -23,6 +23,7 @@ from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.guests import GuestAddress
+from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
 from wesher.common.host.files import identify_file
 from wesher.common.host.programs import BASE_ENVIRONMENT
@@ -96,6 +97,7 @@ class HelperConfig:
     kept_open_fds: tuple[int, ...] = ()
     cluster_port: str = ""
     guests: tuple[GuestAddress, ...] = ()
+    split_dns: tuple[SplitDomain, ...] = ()
     port_contacts: Sequence[Contact] = ()
     digest: str = ""  # of a separate helper's options
     fixed_digest: str = ""
@@ -362,7 +364,8 @@ def encode_greeting(
         "destinations": [str(destination) for destination in destinations],
     }
     options = asdict(replace(pinned, hosts_file=""))  # the agent has no use for the path
-    del options["inside"], options["own_subnets"]  # nor for these
+    for name in ("inside", "own_subnets", "advertised", "aliases", "extra_suffix"):  # nor for these
+        del options[name]
     return _encode_json(options | state)
 
 
@@ -406,6 +409,10 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
 
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
+    if pinned.aliases:
+        settings["aliases"] = describe_value(pinned.aliases)
+    if config.split_dns:
+        settings["split-dns"] = describe_value(config.split_dns)
     if pinned.inside:
         settings["inside"] = describe_value(pinned.inside)
     if pinned.own_subnets:

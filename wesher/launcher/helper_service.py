@@ -147,6 +147,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             has_successor=has_service_manager,  # it will start another helper after this one
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
             guests=arguments.guests,
+            split_dns=arguments.split_dns,
             port_contacts=arguments.port_contacts,
             guard=guard,
             firewall=firewall,

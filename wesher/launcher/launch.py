@@ -34,6 +34,7 @@ from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.agent import HELPER_FD, AgentConfig
 from wesher.common.config.guests import GuestAddress
+from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.host.programs import BASE_ENVIRONMENT
 from wesher.common.host.release import is_in_container
@@ -111,6 +112,7 @@ class LaunchPlan:
     state_dir: str
     key_dir: str
     guests: tuple[GuestAddress, ...] = ()
+    split_dns: tuple[SplitDomain, ...] = ()
     forward_from: tuple[Network, ...] = ()
 
 
@@ -176,6 +178,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
                 kept_open_fds=(kill_pipe_writer,),
                 cluster_port=str(config.cluster_port),
                 guests=plan.guests,
+                split_dns=plan.split_dns,
                 port_contacts=[contact for contact in config.join if contact.port],
                 guard=guard,
                 firewall=firewall,

@@ -106,6 +106,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         state_dir=options.state_dir,
         key_dir=options.key_dir,
         guests=options.guests,
+        split_dns=options.split_dns,
         forward_from=options.forward_from,
     )
 
@@ -171,6 +172,7 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         has_owner=bool(options.owner),
         host_name=socket.gethostname(),
         routes=options.routes,
+        split_domains=tuple(split.domain for split in options.split_dns),
     )
 
 

@@ -1,4 +1,4 @@
-"""Give a running helper new access rules and guests. This is the other end of privhelper/reload.py.
+"""Give a running helper new access rules, guests and aliases. This is the other end of privhelper/reload.py.
 
     file                                  written by   holds
     /run/wesher-priv/SERVICE.rules        root         the new rules, until the helper has answered
@@ -28,6 +28,7 @@ from wesher.common.policy.method import can_change_in_place
 from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import (
     RELOAD_ID,
+    RELOADABLE,
     Reloaded,
     RunningHelper,
     find_helper_of_service,
@@ -80,7 +81,7 @@ def _locate_receipt(interface: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Reload:
-    """A running `helper`, and the options that it is to have. They differ from its own in the rules and guests."""
+    """A running `helper`, and the options that it is to have. They differ from its own in the RELOADABLE ones."""
 
     helper: RunningHelper
     wanted: HelperArguments
@@ -100,12 +101,14 @@ class Reload:
         """
         settings = self.helper.settings
         interface = settings["interface"]
-        old = Reloaded(settings[RELOAD_ID], settings["digest"], settings.get("allow", ""), settings.get("guests", ""))
+        old_values = {name: settings.get(name, "") for name in RELOADABLE}
+        old = Reloaded(settings[RELOAD_ID], settings["digest"], **old_values)
         new = replace(
             old,
             digest=self.wanted.digest,
             allow=describe_value(self.wanted.pinned.allow),
             guests=describe_value(self.wanted.guests),
+            aliases=describe_value(self.wanted.pinned.aliases),
         )
 
         try:
@@ -193,6 +196,7 @@ def encode_rules(wanted: HelperArguments) -> bytes:
         "sets": {pattern: name_set(pinned, pattern) for pattern in policy.node_patterns},
         "preparation": preparation,
         "switch": switch,
+        "aliases": pinned.aliases,
         "greeting": {"allow": pinned.allow, "guests": describe_value(wanted.guests)},
     }
     text = json.dumps(values, default=lambda value: value.hex() if isinstance(value, bytes) else str(value))

@@ -71,13 +71,13 @@ def _parse_dump(dump: str) -> tuple[list[str], dict[str, tuple[str, str]]]:
 
 
 def _split_hosts(content: bytes) -> tuple[tuple[str, ...], bytes]:
-    """Return wesher's active lines of a hosts file, sorted and without the banner, and the operator's part."""
+    """Return wesher's active lines for bare names, sorted and without the banner, and the operator's part."""
     entries = []
     operators_own = b""
     for line in content.splitlines(keepends=True):
         if not line.rstrip().endswith(BANNER.encode()):
             operators_own += line
-        elif not line.startswith(b"#"):
+        elif not line.startswith(b"#") and b".mesh\t" not in line:
             entries.append(line.decode().rstrip().removesuffix(BANNER).rstrip())
     return tuple(sorted(entries)), operators_own
 

@@ -235,7 +235,8 @@ def list_problems(
     """Return the faults after the attempts of `joining`. The node remembers members at the addresses `remembered`."""
     nodes = tuple(SavedNode(address, address, meta) for address in remembered)
     known = KnownNodes(nodes, own_name="me", forget_after=60, max_nodes=10, now=0)
-    config = SimpleNamespace(bind_addr="0.0.0.0", interface="wg", join=[Contact("node-b", 0)] if has_join else [])
+    contacts = [Contact("node-b", 0)] if has_join else []
+    config = SimpleNamespace(bind_addr="0.0.0.0", interface="wg", join=contacts, split_domains=())
     node = make_node("me", endpoint(1))
     discovery = MemberDiscovery(config, node, Dialler(), known, Random(0), MemberAddresses(node.identity))
     discovery._cluster_join = joining

@@ -1,9 +1,9 @@
 """The helper keeps its promises in random histories.
 
 An agent sends single requests in any order, about peers whose keys, names, addresses, endpoints and relays collide.
-Meanwhile the kernel refuses steps, time passes, other programs change the host, root replaces the access rules, and the
-helper is restarted or killed. The promises are checked before every step in the kernel, so they also hold at any moment
-of a request.
+Meanwhile the kernel refuses steps, time passes, other programs change the host, root replaces the access rules and the
+aliases, and the helper is restarted or killed. The promises are checked before every step in the kernel, so they also
+hold at any moment of a request.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ from hypothesis.stateful import (
 )
 
 from privhelper.addressing import Address, derive
-from privhelper.options import AccessRule
+from privhelper.options import AccessRule, Alias
 from privhelper.protocol import LEARNED, Op, Peer
-from privhelper.rules import PeerVerdict, Surroundings
+from privhelper.rules import LOOPBACK, PeerVerdict, Surroundings
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeMachine, Kernel
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import DAY_S, LINGER_S, NET, OWNER, PINNED, TOKEN, Helper, line
+from wesher.common.config.names import parse_aliases
 from wesher.common.config.options import parse_access_rules
 
 NAMES = ["web-1", "web-2", "admin", "db", "WEB-1", "localhost"]
@@ -45,7 +46,15 @@ ADDRESSES = [*(derive(NET, name.encode(), 0) for name in NAMES[:4]), *OWN_ADDRES
 PUBLIC = [ip_address("192.0.2.1"), ip_address("192.0.2.2")]
 OWNERS = [OWNER, Owner(b"\7" * 32)]
 
-OPEN = replace(PINNED, max_peers=2, static_addresses=True)
+NAS = ip_address("192.168.7.20")
+ALIASES = [
+    parse_aliases(f"wiki=web-1,me=self,nas={NAS},elsewhere=192.168.8.20"),
+    parse_aliases(f"wiki=web-2,db=admin,files={NAS}"),  # a node is called db too
+    (),
+]
+
+OPEN = replace(PINNED, max_peers=2, static_addresses=True, extra_suffix="mesh", aliases=ALIASES[0])
+OPEN = replace(OPEN, advertised=(ip_network("192.168.7.0/24"),))
 OWNED = replace(OPEN, max_peers=3, owners=(OWNER.public_key,), allow=parse_access_rules("web*:80,admin*:22"))
 RULES = [
     OWNED.allow,
@@ -142,9 +151,12 @@ class LateFailingDevice(FakeDevice):
 class LockableHosts(FakeHosts):
     """Like the real file, it loses its stale lines even if the rest of a write fails."""
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
+    def write(
+        self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
+    ) -> None:
         self.lines = tuple(one for one in self.lines if one in names.items())
-        super().write(names, at_exit=at_exit)
+        self.further = dict(self.further.items() & further.items())
+        super().write(names, further, at_exit=at_exit)
 
 
 class Promises(RuleBasedStateMachine):
@@ -169,6 +181,8 @@ class Promises(RuleBasedStateMachine):
         self.started_at = 0.0
         self.are_blocks_flushed = False
         self.saved_rules = self.pinned.allow
+        self.saved_aliases = self.pinned.aliases
+        self.past_aliases = set(self.pinned.aliases)  # all that may still have a line
         self.whole_rights: dict[Address, list[set[int]]] = {}  # during a reload, what the old and the new rules open
         self.kernel.watch = self._check_step
 
@@ -188,6 +202,7 @@ class Promises(RuleBasedStateMachine):
             assert what in self.link.blocked
         self.an_address_is_blocked_while_it_is_routed_or_named()
         self.a_name_never_points_to_another_node()
+        self.a_further_name_only_points_to_what_root_meant()
         self.nobody_has_rights_that_their_name_does_not_give()
         self.wireguard_has_no_peer_that_the_helper_cannot_revoke()
         self._check_no_half_of_a_change()
@@ -207,6 +222,23 @@ class Promises(RuleBasedStateMachine):
             assert name != "localhost"
             assert address != self.link.address
             assert address not in self.device.allowed or self.device.last_set[self.device.allowed[address]].name == name
+
+    @invariant()
+    def a_further_name_only_points_to_what_root_meant(self) -> None:
+        for name, address in self.helper.hosts.further.items():
+            label = name.removesuffix(".mesh")
+            meant = {alias.address or alias.node for alias in self.past_aliases if alias.name == label}
+            if name != label and all(alias.name != label for alias in ALIASES[0]):  # it may be a node's own name
+                meant.add(label)
+
+            if address == NAS:
+                assert NAS in meant
+            elif address in (LOOPBACK, self.link.address):
+                assert "self" in meant
+            else:
+                assert self.are_blocks_flushed or address in self.link.blocked
+            if address in self.device.allowed:
+                assert self.device.last_set[self.device.allowed[address]].name.lower() in meant
 
     @invariant()
     def nobody_has_rights_that_their_name_does_not_give(self) -> None:
@@ -335,7 +367,7 @@ class Promises(RuleBasedStateMachine):
         if len(self.helper.machine.names_record) > self.pinned.max_peers:
             self.named.clear()
         owners = (self.owner.public_key,) if self.pinned.owners else ()
-        self.helper.start(replace(self.pinned, owners=owners, allow=self.saved_rules))
+        self.helper.start(replace(self.pinned, owners=owners, allow=self.saved_rules, aliases=self.saved_aliases))
         self.started_at = self.helper.now
 
     def _check_written_names(self) -> None:
@@ -345,8 +377,21 @@ class Promises(RuleBasedStateMachine):
         assert len(self.helper.lines) == len({name.lower() for _, name in self.helper.lines})
         assert not {name.lower() for _, name in self.helper.lines} & self.helper.hosts.taken
         assert not any(self._is_covered(address) for address, _ in self.helper.lines - live)
+        self._check_further_names()
         self.named |= {line(peer): self.claim_of[peer] for peer in self.peers if line(peer) in self.helper.lines}
         self._excuse_names(lambda claim: claim.keys & self.revoked)
+
+    def _check_further_names(self) -> None:
+        """After a write, each name with a line has its further names, and no node has an alias for its own."""
+        further = self.helper.hosts.further
+        alias_names = {alias.name for alias in self.saved_aliases}
+        for address, name in self.helper.lines:
+            assert name.lower() not in alias_names
+            labels = [name.lower(), *(alias.name for alias in self.saved_aliases if alias.node == name.lower())]
+            assert all(further[f"{label}.mesh"] == address for label in labels)
+        assert {name for name in further if "." not in name} <= alias_names - self.helper.hosts.taken
+        assert all(further[alias.name] == NAS for alias in self.saved_aliases if alias.address == NAS)
+        self.past_aliases = set(self.saved_aliases)
 
     # --- requests
 
@@ -439,12 +484,15 @@ class Promises(RuleBasedStateMachine):
     # --- root
 
     @precondition(lambda self: self.pinned.allow)
-    @rule(allow=st.sampled_from(RULES))
-    def reload(self, allow: tuple[AccessRule, ...]) -> None:
+    @rule(allow=st.sampled_from(RULES), aliases=st.sampled_from(ALIASES))
+    def reload(self, allow: tuple[AccessRule, ...], aliases: tuple[Alias, ...] = ALIASES[0]) -> None:
         """Root saves the rules first, so a helper that is killed has them at its next start. It takes them back if the
         helper refuses them."""
         access = self.helper.machine.access
         old_rules, self.saved_rules = self.saved_rules, allow
+        old_aliases, self.saved_aliases = self.saved_aliases, aliases
+        self.past_aliases.update(aliases)
+        self._excuse_names(lambda claim: any(alias.name == claim.peer.name for alias in aliases))
         before = {peer: access.list_open_ports(peer.overlay_addr) for peer in self.peers}
         # A peer whose last request has failed may lack some of its rights already.
         peers = [peer for peer, ports in before.items() if ports == list_open_ports(old_rules, peer.name)]
@@ -452,9 +500,10 @@ class Promises(RuleBasedStateMachine):
 
         with self._act():
             try:
-                self.helper.reload(allow)
+                self.helper.reload(allow, aliases)
             except OSError:
                 self.saved_rules = old_rules
+                self.saved_aliases = old_aliases
             finally:
                 self._check_no_half_of_a_change()
                 self.whole_rights = {}

@@ -55,6 +55,7 @@ def helper() -> Helper:
 
 def encode(allow: str = NEW) -> bytes:
     settings = {"OWNER": OWNER.option, "ALLOW": allow, "GUESTS": GUESTS, "ACCEPT_ROUTES": "172.27.0.0/24=hub"}
+    settings["ALIASES"] = "wiki=node-a,nas=192.168.7.20"
     wanted = read_arguments(["--node-name=self"], {f"WESHER_{name}": value for name, value in settings.items()})
     with mock.patch.object(reload, "list_transactions", return_value=TRANSACTIONS):
         return reload.encode_rules(wanted)
@@ -69,6 +70,7 @@ def test_the_helper_commits_what_root_has_compiled(files: Files, helper: Helper)
     files.rules.write_bytes(encode())
     assert files.reloader.reload(helper.mesh)
 
+    assert helper.hosts.further == {"wiki": A.overlay_addr}
     sets = {"node-a": "ipv4_node_2da"}  # a node gains nothing by calling itself anna
     assert helper.mesh.access.mock_calls == [
         mock.call.prepare(sets, TRANSACTIONS[:1]),

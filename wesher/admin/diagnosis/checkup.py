@@ -38,6 +38,7 @@ from wesher.common.wording.text import (
 )
 from wesher.gateway.guests import read_link
 from wesher.launcher.name_removals import find_repeated_removals
+from wesher.launcher.split_dns import find_missing_split_dns
 from wesher.launcher.wireguard.overlaps import find_diverted_subnets
 
 
@@ -143,6 +144,7 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
         find_gap_in_guard,
         find_lost_egress_table,
         find_repeated_removals,
+        find_missing_split_dns,
     ):
         problems += map(str, inspect(interface))
 

@@ -117,6 +117,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         can_expire_guests=guest_facts.can_expire,
         knows_protocols=True,
         knows_second_hubs=True,
+        knows_names=True,
         exit_filter=exit_filter,
         public_addresses=tuple(address for address in public_addresses if address.version == 4),
         clock_skew_s=clock_skew_s,

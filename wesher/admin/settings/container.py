@@ -22,6 +22,8 @@ _PUBLISHED: Final = (
     "inside",
     "forward-from",
     "hosts-suffix",
+    "aliases",
+    "split-dns",
     "overlay-net",
     "wireguard-port",
 )

@@ -31,6 +31,7 @@ from wesher.admin.settings.clients import (
 )
 from wesher.admin.settings.dependents import find_port_conflict, find_relay_conflict
 from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.names import review_names
 from wesher.common.admission.own_certificate import has_token_certificate
 from wesher.common.config.changes import (
     SETTABLE,
@@ -47,12 +48,13 @@ from wesher.common.config.options import GUESTS_FILE, NODE_NAME_OPTION
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text
-from wesher.common.mesh_file.parser import ALLOW, GUESTS
+from wesher.common.mesh_file.parser import ALLOW
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError, NeedsForce, UserError
 from wesher.common.policy.grants import FromGuest, FromNode, Source
 from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, read_env_file, read_variables
+from wesher.common.service.running_helper import RELOADABLE
 from wesher.common.service.systemd import (
     Service,
     can_run_services,
@@ -186,7 +188,7 @@ def plan_changes(
 
 def _find_reload(plan: SettingsPlan) -> Reload | None:
     """Return how the running helper takes the plan, or None unless that only changes what the helper can reload."""
-    if not plan.changed or not {ALLOW, GUESTS}.issuperset(plan.changed):
+    if not plan.changed or not {SETTABLE[name].env_var for name in RELOADABLE}.issuperset(plan.changed):
         return None
     if plan.service is None or plan.service.helper is None or not plan.is_running:
         return None
@@ -218,6 +220,7 @@ def review(
     connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
     if plan.changed and plan.is_running and not force:
         _protect_dependents(plan, may_relay)
+    yield from review_names(plan.settings, plan.new_settings, find_own_name(plan.settings))
     yield from review_rules(plan, cut_off, force=force)
 
 

@@ -69,7 +69,7 @@ async def resolve_contacts(config: AgentConfig, dialler: Dialler | None = None) 
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             for contact in config.join:
                 with suppress(OSError, UnicodeError):
-                    endpoints = await resolve(contact.host, 0, config.interface)
+                    endpoints = await resolve(contact.host, 0, config.interface, config.split_domains)
                     resolved += endpoints
                     if dialler is not None:
                         dialler.on_contact_resolved(contact, endpoints)

@@ -73,6 +73,7 @@ class MemberDiscovery:
             ask_address=ask_address,
             interface=config.interface,
             on_resolved=on_resolved,
+            split_domains=config.split_domains,
         )
 
         self._addresses = addresses

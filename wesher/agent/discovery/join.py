@@ -31,6 +31,7 @@ from wesher.agent.swim.event import (
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.waiting import wait_for_event
+from wesher.common.config.names import is_in_domain
 from wesher.common.config.options import Contact
 from wesher.common.host.clock import monotonic
 from wesher.common.metadata.node import decode_or_none
@@ -69,6 +70,7 @@ class ClusterJoin:
         ask_address: Callable[[], Awaitable[None]] | None = None,
         interface: str = "",
         on_resolved: Callable[[Contact, Sequence[Endpoint]], None] = lambda *_: None,
+        split_domains: Sequence[str] = (),
     ) -> None:
         self._node = node
         self._local_node = local_node
@@ -79,6 +81,7 @@ class ClusterJoin:
         self._ask_address = ask_address
         self._interface = interface
         self._on_resolved = on_resolved
+        self._split_domains = split_domains
 
         self._has_joined = False
         self._attempted_at = monotonic()
@@ -347,7 +350,8 @@ class ClusterJoin:
 
     async def _resolve_contact(self, contact: Contact) -> list[Endpoint]:
         """Return a contact's endpoints, at its own port and at this node's. Raise as `resolve` does."""
-        endpoints = await resolve(contact.host, contact.port or self._node.identity.port, self._interface)
+        port = contact.port or self._node.identity.port
+        endpoints = await resolve(contact.host, port, self._interface, self._split_domains)
         self._on_resolved(contact, endpoints)
         at_cluster_port = [self._with_cluster_port(endpoint) for endpoint in endpoints]
         return list(dict.fromkeys(endpoints + at_cluster_port))
@@ -377,7 +381,7 @@ def list_endpoints(member: Member) -> list[Endpoint]:
     return [member.endpoint, Endpoint(meta.alternate_addr, member.port)]
 
 
-async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
+async def resolve(host: str, port: int, interface: str, split_domains: Sequence[str] = ()) -> list[Endpoint]:
     """Return the endpoints of `host`, preferring its addresses outside the mesh. `interface` is the mesh's interface.
 
     Raise OSError if it doesn't resolve, or UnicodeError if it is not a valid host name.
@@ -388,9 +392,11 @@ async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
         from wesher.common.dns.files import find_own_line  # noqa: PLC0415
 
         # If the helper has written this name to the hosts file, the resolver would return the overlay address. So
-        # ask the name servers directly, and fall back on the resolver if they know no other address.
+        # ask the name servers directly, and fall back on the resolver if they know no other address. For a name in one
+        # of the `split_domains`, the resolver would need a tunnel.
         overlay_addr = find_own_line(host, interface)
-        if overlay_addr is not None:
+        is_split = any(is_in_domain(host.lower().rstrip("."), domain) for domain in split_domains)
+        if overlay_addr is not None or is_split:
             addresses = await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=overlay_addr))
             if addresses:
                 return [make_endpoint(address.packed, port) for address in addresses]

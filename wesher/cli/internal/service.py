@@ -16,6 +16,7 @@ from wesher.admin.settings.identity_record import IdentityRecord
 from wesher.admin.settings.loading import load_settings, prepare_agent_start, run_by_hand
 from wesher.admin.settings.service import rerun_earlier_units, undo_abandoned_trial, undo_abandoned_trial_at_start
 from wesher.cli.release import require_release
+from wesher.common.config.settings import Settings
 from wesher.common.host.signals import ignore_signals
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
@@ -23,6 +24,7 @@ from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
 from wesher.launcher.egress_unit import confine_agent
 from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
+from wesher.launcher.split_dns import update_split_dns
 from wesher.launcher.units import (
     block_known_addresses,
     keep_guard,
@@ -73,6 +75,13 @@ def refresh(unit: str) -> None:
     if has_new_net:
         rerun_earlier_units(unit)
     refresh_helper(unit, click.echo)
+
+
+@service.command("split-dns")
+@click.argument("unit")
+def split_dns(unit: str) -> None:
+    """Tell systemd-resolved the domains of the helper UNIT."""
+    update_split_dns(unit, Settings(os.environ))
 
 
 @service.command()

@@ -73,10 +73,10 @@ def set(*, words: Sequence[str], source: BinaryIO | None, check: bool, force: bo
     goes back to its default. A host that is in no mesh yet also takes its owners, overlay net and address from the
     file, so that it has its access rules before it joins. Once it has joined, --file never changes those three.
 
-    A running service takes changes to its access rules and guests in place. For anything else, including its first
-    rule, it is restarted, which keeps the tunnels up. Should it then fail, lose a tunnel, report a new problem or cut
-    off anyone who is connected to this host, the previous settings come back and the command exits with status 1. They
-    also come back if the command is killed or the power fails. Needs root.
+    A running service takes changes to its access rules, guests and aliases in place. For anything else, including its
+    first rule, it is restarted, which keeps the tunnels up. Should it then fail, lose a tunnel, report a new problem or
+    cut off anyone who is connected to this host, the previous settings come back and the command exits with status 1.
+    They also come back if the command is killed or the power fails. Needs root.
     """
     if source is not None and words:
         raise click.UsageError("pass either --file or NAME=VALUE")

@@ -71,6 +71,8 @@ class AgentConfig:
     """If set, the network didn't come up. The agent only sets the overlay address, and exits with this error."""
     routes: tuple[Route, ...] = ()
     """The subnets that this node is a gateway for."""
+    split_domains: tuple[str, ...] = ()
+    """The domains that this host's resolver may look up through the mesh."""
     socket_count: int = 2
     """How many sockets the launcher has opened: two for gossip, and then one each for `--metrics` and a relay."""
     has_metrics_for_overlay: bool = False
@@ -102,6 +104,7 @@ class AgentConfig:
         values["join"] = tuple(Contact(host, port) for host, port in values["join"])
         values["expected_pinned_options"] = tuple((name, value) for name, value in values["expected_pinned_options"])
         values["routes"] = tuple(_restore_route(*fields) for fields in values["routes"])
+        values["split_domains"] = tuple(values["split_domains"])
         return cls(**values)
 
 

@@ -19,8 +19,9 @@ from itertools import chain, combinations
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
-from privhelper.options import AcceptedSubnet, AccessRule
+from privhelper.options import AcceptedSubnet, AccessRule, Alias
 from wesher.common.config.guests import parse_guests
+from wesher.common.config.names import describe_target, parse_aliases, parse_split_dns
 from wesher.common.config.ports import ALL_TRAFFIC, Ports
 from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
@@ -423,6 +424,8 @@ def _describe_part(part: object) -> str:
             if not gateways:
                 return str(network)
             return f"{network}=" + "+".join(gateways)
+        case Alias():
+            return f"{part.name}={describe_target(part)}"
         case _:
             return str(part) or "all"  # see `parse_unsigned`
 
@@ -697,6 +700,12 @@ PINNED_OPTIONS: Final = (
         "Write the nodes' names to this file."),
     Option("hosts-suffix", "DOMAIN", "", parse_hosts_suffix, OptionGroup.NAMES,
         "Append this domain to the names in the hosts file, as in node1.DOMAIN. Names in other domains are skipped."),
+    Option("aliases", "NAME=TARGET,...", "", parse_aliases, OptionGroup.NAMES,
+        "Further names for nodes, and for hosts in the subnets that this node accepts or advertises, as in "
+        "`wiki=web1,nas=192.168.7.20`. They apply to this host and its guests."),
+    Option("split-dns", "DOMAIN=ADDR,...", "", parse_split_dns, OptionGroup.NAMES,
+        "Resolve these domains at a DNS server in a subnet, as in `office.example=192.168.7.1`. This applies to the "
+        "node's guests, and to this host if it runs the service and systemd-resolved."),
     Option("no-etc-hosts", None, "", str, OptionGroup.NAMES,
         "Do not write the nodes' names to the hosts file."),
     Option("accept-routes", "NET,...", "", parse_accepted_routes, OptionGroup.SUBNETS,

@@ -12,10 +12,11 @@ from functools import lru_cache
 from typing import Any
 
 from privhelper.addressing import Network
-from privhelper.options import AcceptedSubnet, AccessRule
+from privhelper.options import AcceptedSubnet, AccessRule, Alias
 from wesher.common.config.changes import Change, list_changes
 from wesher.common.config.destinations import Destination, list_destinations
 from wesher.common.config.guests import GuestAddress
+from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import NOBODY, OPTIONS_BY_NAME, Route, locate_state_file
 
 
@@ -102,8 +103,21 @@ class Settings(Mapping[str, str]):
         return self.parse_if_valid("accept-routes") or ()
 
     @property
+    def direct_subnets(self) -> list[Network]:
+        """The subnets that the host reaches without a tunnel: those that it advertises, or is `inside`."""
+        return [*self.list_subnets("routes"), *(self.parse_if_valid("inside") or ())]
+
+    @property
     def forward_from(self) -> tuple[Network, ...]:
         return self.parse_if_valid("forward-from") or ()
+
+    @property
+    def aliases(self) -> tuple[Alias, ...]:
+        return self.parse_if_valid("aliases") or ()
+
+    @property
+    def split_dns(self) -> tuple[SplitDomain, ...]:
+        return self.parse_if_valid("split-dns") or ()
 
     @property
     def overlay_net(self) -> Network | None:

@@ -7,14 +7,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from privhelper.addressing import Address, Network, is_edge
-from privhelper.options import AcceptedSubnet, AccessRule, Pinned, intersect
+from privhelper.options import AcceptedSubnet, AccessRule, Alias, Pinned, intersect
 from privhelper.rules import matches_name
-from wesher.common.config.guests import GuestAddress
+from wesher.common.config.guests import DOMAIN, GuestAddress
+from wesher.common.config.names import SplitDomain
 from wesher.common.config.options import (
     DAEMON_OPTIONS,
     HELPER_OPTIONS,
     KEY_DIR_OPTION,
     MIN_MTU_IPV6,
+    OPTIONS_BY_NAME,
     WIREGUARD_OPTION,
     Contact,
     MetricsEndpoint,
@@ -26,6 +28,8 @@ HELPER_ONLY_OPTIONS: Final = (
     "address",
     "address-range",
     "hosts-file",
+    "aliases",
+    "split-dns",
     "inside",
     "allow",
     "guests",
@@ -83,6 +87,8 @@ class StartOptions:
     keepalive: int
     hosts_file: str
     hosts_suffix: str = ""
+    aliases: tuple[Alias, ...] = ()
+    split_dns: tuple[SplitDomain, ...] = ()
     no_etc_hosts: bool = False
     accept_routes: tuple[AcceptedSubnet, ...] = ()
     inside: tuple[Network, ...] = ()
@@ -160,6 +166,11 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     """Return the options that the agent cannot change. Raises ValueError if two of them conflict."""
     _check_pinned_options(options)
     accepted_subnets = [subnet.network for subnet in options.accept_routes]
+    advertised_subnets = tuple(route.network for route in options.routes)
+
+    # A hosts-suffix promises that nodes get no names outside it. And if two meshes on one host both had names in
+    # `mesh`, a node of one could pose as a node of the other.
+    has_mesh_domain = not options.hosts_suffix and options.interface == OPTIONS_BY_NAME["interface"].default
     return Pinned(
         node_name=node_name,
         overlay_net=options.overlay_net,
@@ -179,7 +190,10 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         accept_routes=options.accept_routes,
         allow=options.allow,
         inside=options.inside,
-        own_subnets=tuple(intersect(accepted_subnets, [route.network for route in options.routes])),
+        own_subnets=tuple(intersect(accepted_subnets, advertised_subnets)),
+        advertised=advertised_subnets,
+        aliases=options.aliases,
+        extra_suffix=DOMAIN if has_mesh_domain else "",
     )
 
 

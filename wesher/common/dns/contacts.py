@@ -2,7 +2,8 @@
 
 That line points to the node's overlay address, and stays while the node is away. To find the node again, we need what
 the DNS says. The C library would stop at the hosts file, and so would a resolver on this host, such as
-systemd-resolved, so we ask the servers behind it.
+systemd-resolved, so we ask the servers behind it. The same goes for a name in a domain of --split-dns, which
+systemd-resolved would look up through the very mesh that we are trying to reach.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class _NoResponse(TimeoutError):
     """No resolver has responded to a query."""
 
 
-def ask_name_servers(host: str, *, ignored: Address) -> list[Address]:
+def ask_name_servers(host: str, *, ignored: Address | None) -> list[Address]:
     """Return the addresses that the DNS has for `host`, other than `ignored`. This blocks while the servers answer."""
     with suppress(OSError):
         upstreams = files.read_upstreams(may_list_directories=False)  # which the agent's sandbox forbids

@@ -26,14 +26,16 @@ _DNSMASQ_SERVER: Final = re.compile(r"^server=([\dA-Fa-f.:]+)(?:#(\d+))?[ \t]*$"
 
 
 class Resolver(NamedTuple):
-    """A DNS server. A link-local `address` includes its interface, as in `fe80::1%eth0`."""
+    """A DNS server. A link-local `address` includes its interface, as in `fe80::1%eth0`. With a `source`, queries
+    are sent from that address or not at all."""
 
     address: str
     port: int = DNS_PORT
+    source: str = ""
 
 
 def parse_hosts(text: str, interface: str) -> dict[str, Address]:
-    """Return the nodes that the helper of `interface` has written into a hosts file, and none of the other lines."""
+    """Return the names that the helper of `interface` has written into a hosts file, and none of the other lines."""
     nodes = {}
     for line in text.split("\n"):
         if line.endswith(f"\t# ! managed automatically by wesher interface {interface}"):

@@ -188,6 +188,15 @@ def encode_response(
     return response.to_wire(want_shuffle=False)
 
 
+def encode_pointer(query: Query, name: str) -> bytes:
+    """Return the authoritative response that gives `name` as the result of a reverse lookup."""
+    response = _make_response(query)
+    response.flags |= flags.AA
+    record = GenericRdata(query.class_, rdatatype.PTR, from_text(name).to_wire() or b"")
+    response.answer.append(rrset.from_rdata(response.question[0].name, _TTL_S, record))
+    return response.to_wire()
+
+
 def _make_response(query: Query) -> Message:
     """Return an empty response. It has an OPT record if the query has one, and repeats its DO flag (RFC 3225)."""
     response = make_response(query.parsed, recursion_available=True)

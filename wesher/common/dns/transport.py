@@ -77,9 +77,11 @@ def _await_responses(awaited: selectors.BaseSelector, query: Query, wait_s: floa
 
 def _send_query(sockets: ExitStack, resolver: Resolver, message: bytes, kind: socket.SocketKind) -> socket.socket:
     """Send `message` from a new socket, which `sockets` closes, and return that socket. Raises OSError if it fails."""
-    family, *_, address = socket.getaddrinfo(*resolver, flags=socket.AI_NUMERICHOST)[0]
+    family, *_, address = socket.getaddrinfo(resolver.address, resolver.port, flags=socket.AI_NUMERICHOST)[0]
     upstream = sockets.enter_context(socket.socket(family, kind))
     upstream.settimeout(_HEAD_START_S)
+    if resolver.source:
+        upstream.bind((resolver.source, 0))
     upstream.connect(address)
     send(upstream, message)
     return upstream

@@ -14,13 +14,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, lru_cache, partial
 from ipaddress import IPv4Address
 from itertools import chain, product
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
+from privhelper.options import Alias
 from wesher.common.config.changes import (
     SETTABLE,
     add_items,
@@ -48,6 +49,7 @@ from wesher.common.mesh_file.inventory import (
     suggest,
     take_inventory,
 )
+from wesher.common.mesh_file.names import collect_aliases
 from wesher.common.mesh_file.rules import RuleReader, fit_rules
 from wesher.common.mesh_file.syntax import NEWER_WESHER, decode_mesh_file, locating, parse_toml
 from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
@@ -112,6 +114,7 @@ class MeshFile:
 
     inventory: Inventory
     sections: Sequence[Section]
+    aliases: Mapping[str, Alias] = field(default_factory=dict)  # those of all sections, by name
 
     @property
     def has_rules(self) -> bool:
@@ -351,28 +354,34 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
     inventory = take_inventory(tables, locate)
     rules = RuleReader(inventory)
     sections = [_read_section(title, table, inventory, rules, locate) for title, table in tables.items()]
-    file = MeshFile(inventory, sections)
+    aliases = {
+        section.title: Settings().with_values(section.values).aliases
+        for section in sections
+        if section.values.get("aliases")
+    }
+    file = MeshFile(inventory, sections, collect_aliases(aliases, inventory, tables, locate))
 
     for via, served in inventory.guest_nets.items():
         with locate(via, "guest-net"):
             _check_guest_net(file, served.net)
-    _check_combined_rules(file, locate)
+    _check_combined_lists(file, locate)
     if check_assertions:
         _check_assertions(file, locate)
     return file
 
 
-def _check_combined_rules(file: MeshFile, locate: Locate) -> None:
-    """Raise ValueError if a section's rules, together with those of other sections, are too many for a node."""
-    for section in file.sections:
-        if "allow" not in section.values:
+def _check_combined_lists(file: MeshFile, locate: Locate) -> None:
+    """Raise ValueError if a section's rules or names, together with those of other sections, are too many for a node,
+    or don't go together."""
+    for section, name in product(file.sections, ("allow", "aliases", "split-dns")):
+        if name not in section.values:
             continue
-        with locate(section.title, "allow"):
+        with locate(section.title, name):
             for pattern in section.patterns:
                 try:
-                    file.select_written(pattern).parse("allow")
+                    file.select_written(pattern).parse(name)
                 except ValueError as error:
-                    raise ValueError(f"allow, with all sections for {pattern}: {error}") from None
+                    raise ValueError(f"{name}, with all sections for {pattern}: {error}") from None
 
 
 def _check_guest_net(file: MeshFile, net: Network) -> None:

@@ -39,6 +39,9 @@ SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
 RELOAD_ID: Final = "reload-id"
 """The setting of a helper that takes new rules while it runs. It is random, and tells that helper from earlier ones."""
 
+RELOADABLE: Final = ("allow", "guests", "aliases")
+"""The options that such a helper can take."""
+
 _MAX_FILE_BYTES: Final = 1 << 20
 
 _SERVICE: Final = r"wesher[\w@-]*"
@@ -82,6 +85,7 @@ class Reloaded:
     digest: _Text
     allow: _Text
     guests: _Text
+    aliases: _Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,7 +239,7 @@ def _add_reloaded(content: _Content, path: str) -> _Content:
     if reloaded.reload_id != settings[RELOAD_ID]:
         return content
 
-    settings |= {"digest": reloaded.digest, "allow": reloaded.allow, "guests": reloaded.guests}
+    settings |= {name: getattr(reloaded, name) for name in ("digest", *RELOADABLE)}
     return replace(content, settings=tuple(settings.items()))
 
 

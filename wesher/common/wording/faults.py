@@ -354,10 +354,12 @@ class Fault(Enum):
     HOSTS_ADDRESS_LITERAL = "name is an address", _RENAME
     HOSTS_RESERVED = "name is reserved", _RENAME
     HOSTS_OWN_NAME = "name is this host's own", _RENAME_ONE
-    HOSTS_TAKEN = ("name belongs to this host or is already in the hosts file",
-        f"if the hosts file has a line for it, remove that line; otherwise {_RENAME_ONE}")
+    HOSTS_TAKEN = ("name belongs to this host, is an alias, or is already in the hosts file",
+        f"if it is an alias, or the hosts file has a line of yours for it, remove that; otherwise {_RENAME_ONE}")
     HOSTS_OTHER_DOMAIN = ("name is outside this node's domain",
         f"if that name has the right domain, [--hosts-suffix DOMAIN] on this node; otherwise {_RENAME}")
+    DOMAIN_NOT_SPLIT = ("systemd-resolved does not send the queries for {name} through the mesh",
+        "run: sudo systemctl restart {unit}")
     HOSTS_DOUBLE = "name collides with another node's once --hosts-suffix is added", _RENAME_ONE
 
     # the path to a node, outside the tunnel
@@ -502,6 +504,10 @@ class Fault(Enum):
         f"if that is no longer wanted, change the assertion in the section {{section}}, {_ADD_RULE}")
     FILE_LACKS_ROUTE = ("the mesh file gives {name} no route to {address}",
         'add "{route}" to `accept-routes` in the section of {name}, and run: wesher-owner apply')
+    FILE_LACKS_ALIAS = ("the mesh file does not give {name} the alias {other_name}",
+        'add "{other_name}={target}" to `aliases` in the section of {name}, and run: wesher-owner apply')
+    GUEST_WITHOUT_NAMES = ("{name} does not ask its hub for names",
+        "use the address, or put names = true into the section of {name}, and run: wesher-owner apply")
     MEMBER_LACKS_ROUTE = ("{name} does not accept a route to {address}",
         "run this on {name}: sudo wesher set accept-routes+={route}")
     SERVICE_ABSENT = ("nothing is listening on TCP port {port} of {name}",

@@ -19,8 +19,10 @@ from privhelper.names import Names
 from privhelper.netlink import Netlink, attributes
 from privhelper.options import Pinned
 from privhelper.record import MAX_LINES, NAMES_LINE_BYTES, Record
+from privhelper.rules import LOOPBACK, covers
 from wesher.common.dns.files import parse_hosts
 from wesher.common.host.files import open_regular_file, read_text
+from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.unblocking import read_blocked
@@ -37,16 +39,20 @@ class WrittenName:
 
 
 def list_written_names(interface: str, hosts_files: Collection[str]) -> list[WrittenName]:
-    """Return the lines that wesher has written to `hosts_files` for the other nodes. Raises OSError."""
+    """Return the first line that wesher has written to `hosts_files` for each other node. Any others for its address
+    have further names. Raises OSError."""
+    subnet_hosts = {alias.address for alias in ConfiguredSettings(interface).recall_all().aliases}
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
         own_addresses = _list_own_addresses(routing, interface)
 
         written = []
         for path in hosts_files:
+            skipped_addresses = {LOOPBACK, *own_addresses, *subnet_hosts}
             for name, address in parse_hosts(read_text(path), interface).items():
-                if address in own_addresses:
+                if address in skipped_addresses:
                     continue
+                skipped_addresses.add(address)
                 has_tunnel = link is not None and link.index in _find_next_links(routing, address)
                 written.append(WrittenName(name=name, address=address, path=path, has_tunnel=has_tunnel))
         return written
@@ -135,10 +141,13 @@ def disable_line(interface: str, written: WrittenName) -> None:
 
 
 def disable_lines_outside(pinned: Pinned, hosts_fd: int) -> None:
-    """Disable the names whose addresses a change of --overlay-net is about to unblock, as far as the file allows."""
+    """Disable the names whose addresses a change of --overlay-net or of the subnets is about to unblock, as far as
+    the file allows."""
+    subnets = (*pinned.accepted_subnets, *pinned.advertised)
+    named_hosts = {alias.address for alias in pinned.aliases if alias.address and covers(subnets, alias.address)}
     with suppress(OSError):
         content = os.pread(hosts_fd, min(os.fstat(hosts_fd).st_size, MAX_FILE), 0).decode("ascii", "replace")
         hosts = HostsFile(hosts_fd, pinned.hosts_file, make_banner(pinned.interface))
         for address in parse_hosts(content, pinned.interface).values():
-            if address not in pinned.overlay_net:
+            if address not in pinned.overlay_net and address not in named_hosts and address != LOOPBACK:
                 hosts.disable(address)

@@ -106,9 +106,9 @@ def test_a_node_that_was_shut_down_in_order_is_reported():
         ),
         (
             status(refused=(refusal(hosts_reason="HOSTS_TAKEN"),)),
-            "no hosts line for node-c: name belongs to this host or is already in the hosts file; if the hosts file "
-            "has a "
-            "line for it, remove that line; otherwise rename one of the two hosts, then restart wesher on it",
+            "no hosts line for node-c: name belongs to this host, is an alias, or is already in the hosts file; "
+            "if it is an alias, or the hosts file has a line of yours for it, remove that; "
+            "otherwise rename one of the two hosts, then restart wesher on it",
         ),
         (
             status(health_score=4),

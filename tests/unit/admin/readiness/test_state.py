@@ -162,7 +162,7 @@ def test_saved_members_that_get_no_hosts_line_are_named(get_findings, directory)
     """The file already has their names, or they are in another domain."""
     save(directory, SavedState(KEY, (*NODES, SavedNode("printer", "192.0.2.4", None)), None))
     writable = ("ok", f"{directory}/hosts can be written")
-    taken = "printer: name belongs to this host or is already in the hosts file"
+    taken = "printer: name belongs to this host, is an alias, or is already in the hosts file"
     outside = "a.b: name is outside this node's domain"
     assert get_findings("hosts file") == [
         writable,

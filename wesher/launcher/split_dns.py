@@ -1,0 +1,95 @@
+"""Have systemd-resolved ask a subnet's resolvers for the domains in --split-dns.
+
+The domains and resolvers become properties of the mesh's interface. systemd-resolved then sends their queries through
+that interface or nowhere, and no others there. It remembers them across its own restarts, and forgets them along with
+the interface. So the helper's unit calls `update_split_dns` after each start, as root: the helper can't reach D-Bus.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from privhelper.rules import covers
+from wesher.common.config.names import SplitDomain
+from wesher.common.config.settings import Settings
+from wesher.common.host.files import write_file
+from wesher.common.host.programs import run_program
+from wesher.common.output.messages import UserError
+from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
+from wesher.common.wording.faults import Diagnosis, Fault
+
+_MARKER: Final = "/run/wesher-priv/{unit}.split-dns"
+"""Exists while the interface may have domains. The unit tests for it, so that other nodes don't wait for Python."""
+
+
+def has_resolved() -> bool:
+    """Return whether systemd-resolved is running. resolvectl would start it, and so can't tell."""
+    with suppress(OSError):
+        return run_program("systemctl", "is-active", "--quiet", "systemd-resolved.service").returncode == 0
+    return False
+
+
+def select_tunnelled(settings: Settings) -> list[SplitDomain]:
+    """Return the domains with those of their resolvers that this host reaches through a tunnel, if there are any.
+
+    A host that is inside the resolvers' subnet is left to the DNS servers that its own network gives it.
+    """
+    accepted = settings.list_subnets("accept-routes")
+    direct = settings.direct_subnets
+
+    domains = []
+    for domain, resolvers in settings.split_dns:
+        tunnelled = tuple(address for address in resolvers if covers(accepted, address) and not covers(direct, address))
+        if tunnelled:
+            domains.append(SplitDomain(domain, tunnelled))
+    return domains
+
+
+def update_split_dns(unit: str, settings: Settings) -> None:
+    """Give the interface of the helper `unit` the domains in its `settings`, or take the former ones away. Raises
+    UserError if systemd-resolved refuses."""
+    if not has_resolved():
+        return
+    interface = settings.get_text("interface")
+    domains = select_tunnelled(settings)
+    marker = _MARKER.format(unit=unit)
+
+    if domains:
+        write_file(marker, b"", durable=False)
+        # The domains come first, because an interface with servers but no domains would get all queries.
+        _run_resolvectl("domain", interface, *(f"~{split.domain}" for split in domains))
+        _run_resolvectl("dns", interface, *map(str, domains[0].resolvers))  # all domains have the same
+    elif os.path.exists(marker):
+        _run_resolvectl("revert", interface)
+        os.unlink(marker)
+
+
+def find_missing_split_dns(interface: str) -> Iterator[Diagnosis]:
+    """Yield a fault if systemd-resolved lacks a domain or a resolver that the running helper's unit should have set."""
+    published = ConfiguredSettings(interface)
+    settings = published.recall_all().with_values({"routes": published.recall("own-subnets") or ""})
+    domains = select_tunnelled(settings)
+    service = find_helper_service(interface)
+    if not domains or not service or not has_resolved():
+        return
+
+    words = []
+    with suppress(UserError):
+        words = f"{_run_resolvectl('domain', interface)} {_run_resolvectl('dns', interface)}".split()
+    for domain, resolvers in domains:
+        if not {f"~{domain}", *map(str, resolvers)}.issubset(words):
+            yield Fault.DOMAIN_NOT_SPLIT(name=domain, unit=service)
+
+
+def _run_resolvectl(*arguments: str) -> str:
+    """Return the output of resolvectl. Raises UserError if it fails."""
+    try:
+        result = run_program("resolvectl", "--", *arguments)
+    except OSError as error:
+        raise UserError(f"cannot run resolvectl: {error.strerror}") from None
+    if result.returncode != 0:
+        raise UserError(f"systemd-resolved refuses the setting split-dns: {result.stderr.strip()}")
+    return result.stdout
