@@ -394,7 +394,8 @@ def _relayed() -> Iterator[bytes]:
 
 def _dns_queries() -> Iterator[bytes]:
     """Yield queries of the types A, PTR and ANY."""
-    names = ("db1.mesh", "printer", "example.org", "1.0.0.10.in-addr.arpa", IPv6Address("2600::1").reverse_pointer)
+    names = ["db1.mesh", "printer", "example.org", "1.0.0.10.in-addr.arpa", IPv6Address("2600::1").reverse_pointer]
+    names += ["nas.mesh", "20.7.168.192.in-addr.arpa", "9.0.1.10.in-addr.arpa", "printer.office.example"]
     for name, kind in product(names, (1, 12, 255)):
         yield encode_query(name)[:-4] + bytes([0, kind, 0, 1])
 

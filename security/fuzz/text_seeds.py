@@ -39,6 +39,10 @@ def list_mesh_files() -> Iterator[bytes]:
     yield b'[a]\nssh = "a"\npublic-ports = [443, "80-89"]\npublic-addresses = ["45.33.2.2"]\naddress = "10.70.0.5"\n'
     yield f'[a]\nssh = "a"\nroutes = ["192.168.7.0/24"]\nallow = {json.dumps(_RULES.split(","))}\n'.encode()
     yield b'["*"]\nallow = "a:22,b:80"\nmust-allow = ["a:22"]\nmust-deny = ["c*"]\naccept-routes = ["10.9.0.0/24=a"]\n'
+    yield (
+        b'["*"]\naliases = ["wiki=a", "nas=10.9.0.2"]\nsplit-dns = ["corp=10.9.0.1"]\n'
+        b'[a]\nssh = "a"\nroutes = ["10.9.0.0/24"]\nallow = []\n[b]\nssh = "b"\naccept-routes = ["10.9.0.0/24"]\n'
+    )
 
 
 def list_settings_files() -> Iterator[bytes]:
@@ -107,6 +111,8 @@ def list_small_texts() -> Iterator[bytes]:
         f"net 10.70.0.0/16\nrevoked {_KEY}\n",
         "search example.org\nnameserver fe80::1%eth0\n",
         "10.70.0.5\tdb1\t# ! managed automatically by wesher interface wgoverlay\n",
+        "wiki=web1,nas=192.168.7.20,v6=fd00::7",
+        "*.office.example=192.168.7.1+fd00::1,lan.=fd00::1+192.168.7.1",
         "gate1,admin@[fd00::1]:2222",
         "ssh -q -p 2222 -W [%h]:%p admin@gate1",
         "table inet filter {\n\tchain input {\n\t\ttype filter hook input priority filter; policy drop;\n"

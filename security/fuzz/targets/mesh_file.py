@@ -1,7 +1,8 @@
 """Read a mesh file, which anybody who can commit may have written, and edit it. Promises:
 
 - The reader raises only ValueError, whose text is short and is a single line on the screen.
-- The settings of an accepted file can be selected, and its rules are ones that a node parses.
+- The settings of an accepted file can be selected, and its rules and names are ones that a node parses.
+- No alias is the name of a node or a guest.
 - An edit is either refused, or changes no section but the one that it is about, and the groups.
 """
 
@@ -12,6 +13,7 @@ import tomllib
 from wesher.common.config.options import parse_access_rules
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.mesh_file.syntax import decode_mesh_file
+from wesher.owner.fleet.names import describe_idle_names
 from wesher.owner.local.editor import Editor, edit_text
 
 _MAX_ERROR_CHARS = 500
@@ -28,6 +30,9 @@ def check(data: bytes) -> None:
     for pattern in file.patterns:
         if allow := file.select(pattern).get_explicit("allow"):
             parse_access_rules(allow)
+        assert not any(map(file.select(pattern).is_invalid, ("aliases", "split-dns")))
+    assert file.aliases.keys().isdisjoint(map(str.lower, (*file.inventory.nodes, *file.inventory.guests)))
+    assert all(doubt.isprintable() for doubt in describe_idle_names(file, ()))
     assert all(doubt.isprintable() for doubt in (*file.list_doubts(()), *file.list_idle_assertions(())))
 
     for name in list(file.inventory.nodes)[:1]:

@@ -10,9 +10,9 @@ from dns.edns import GenericOption, OptionType
 from dns.message import Message, from_wire, make_query
 
 from wesher.common.dns.messages import parse_query, parse_response
-from wesher.gateway.names.answers import answer, encode_addresses
+from wesher.gateway.names.answers import Directory, answer, encode_addresses
 
-NAMES = {"db1.mesh": ip_address("10.0.0.1")}
+NAMES = Directory({"db1.mesh": ip_address("10.0.0.1")})
 
 
 def ask(message: Message | bytes) -> Message:
@@ -52,7 +52,7 @@ def test_a_second_or_incomplete_opt_record_is_a_format_error() -> None:
         ("mesh", "A", rcode.NOERROR, "mesh."),
         ("nobody", "A", rcode.NXDOMAIN, "."),
         ("example.org", "AAAA", rcode.NOERROR, "."),
-        ("1.0.0.10.in-addr.arpa", "PTR", rcode.NXDOMAIN, "in-addr.arpa."),
+        ("2.0.0.10.in-addr.arpa", "PTR", rcode.NXDOMAIN, "in-addr.arpa."),
         ("_dns.resolver.arpa", "SVCB", rcode.NOERROR, "resolver.arpa."),
         ("Resolver.ARPA", "PTR", rcode.NOERROR, "resolver.arpa."),
     ],

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from privhelper.hosts import BANNER
 from wesher.common.dns.files import parse_hosts
 from wesher.common.dns.messages import encode_query, parse_query, parse_response
-from wesher.gateway.names.answers import add_aliases, answer, encode_failure
+from wesher.gateway.names.answers import Directory, add_short_names, answer, encode_failure
 
 DB, WEB = ip_address("10.0.0.1"), ip_address("10.0.0.2")
-NAMES = add_aliases({"db1": DB, "mail.example.org": WEB})
+NAMES = Directory(add_short_names({"db1": DB, "mail.example.org": WEB}))
 QUERY = encode_query("db1.mesh")
 
 
@@ -38,7 +38,7 @@ def test_only_the_enabled_lines_of_this_mesh_are_nodes() -> None:
 
 
 def test_a_node_cannot_take_the_name_of_another_with_a_longer_one() -> None:
-    names = add_aliases({"db1.a.corp.example": WEB, "db1.corp.example": DB})
+    names = add_short_names({"db1.a.corp.example": WEB, "db1.corp.example": DB})
     assert names == {"db1": DB, "db1.mesh": DB, "db1.corp.example": DB, "db1.a.corp.example": WEB}
 
 

@@ -19,6 +19,7 @@ from wesher.common.dns.files import Resolver
 from wesher.common.dns.messages import encode_query, parse_query, parse_response
 from wesher.common.dns.transport import receive, send
 from wesher.gateway.names import resolvers, sources
+from wesher.gateway.names.answers import Directory
 
 PUBLIC, PRIVATE, OVERLAY = "45.33.80.80", "172.31.16.10", "10.70.0.1"
 HOSTS = "127.0.1.1 Site.example.org # ads.example.org\n127.0.0.1 short\n"
@@ -73,7 +74,7 @@ class Host:
         """Return the addresses that the guest gets, or the code of the error."""
         query = parse_query(message := encode_query(name, version))
         assert query is not None
-        reach, nodes = [ip_network("10.70.0.0/16")], {MAIL: ip_address(MAIL_OVERLAY)}
+        reach, nodes = [ip_network("10.70.0.0/16")], Directory({MAIL: ip_address(MAIL_OVERLAY)})
         response = parse_response(query, resolvers.resolve(query, message, self._kind, reach, nodes))
         assert response is not None
         return response.message[3] & 0xF or [*map(str, response.addresses)]
@@ -183,4 +184,4 @@ def test_the_servers_behind_a_local_resolver_come_from_its_files(monkeypatch: py
     }
     monkeypatch.setattr(glob, "glob", lambda pattern: fnmatch.filter(texts, pattern))
     monkeypatch.setattr(files, "read_text", texts.get)
-    assert files.read_upstreams() == [("fe80::1%2", 53), ("127.0.0.1", 5335), ("9.9.9.9", 53)]
+    assert files.read_upstreams() == [Resolver("fe80::1%2"), Resolver("127.0.0.1", 5335), Resolver("9.9.9.9")]

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from ipaddress import ip_address
 from typing import Final
 
 from dns import rcode, rdataclass, rdatatype
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
+from privhelper.options import Alias
+from privhelper.rules import covers
 from wesher.common.config.guests import DOMAIN
-from wesher.common.dns.messages import ADDRESS_TYPES, Query, encode_response
+from wesher.common.config.names import SplitDomain, find_split_domain, get_first_label, is_in_domain
+from wesher.common.dns.messages import ADDRESS_TYPES, Query, encode_pointer, encode_response
 
 _MAX_ADDRESSES: Final = 8  # with the longest name, as many fit into the 512 bytes that every client accepts
 _BULK_TYPES: Final = range(251, 256)  # IXFR, AXFR, MAILB, MAILA and ANY
@@ -19,25 +24,74 @@ _RESOLVER_ZONE: Final = "resolver.arpa"
 _LOCAL_ZONES: Final = (DOMAIN, _RESOLVER_ZONE, "in-addr.arpa", "ip6.arpa")
 
 Names = Mapping[str, Address]
-"""Overlay addresses by name, in lower case and without a final dot."""
+"""Addresses by name, in lower case and without a final dot."""
 
 
-def add_aliases(nodes: Names) -> Names:
+@dataclass(frozen=True)
+class Directory:
+    """What the server knows about one mesh.
+
+    `names` has the nodes and the aliases, in all their spellings. `overlay_address` is this node's, if it has one, and
+    `direct_subnets` are those that it reaches without a tunnel.
+    """
+
+    names: Names
+    aliases: Sequence[Alias] = ()
+    split_domains: Sequence[SplitDomain] = ()
+    overlay_address: Address | None = None
+    direct_subnets: Sequence[Network] = ()
+
+    @cached_property
+    def pointers(self) -> Mapping[str, str]:
+        """The result of each reverse lookup: a node's own name in our domain, or else the address's first alias."""
+        alias_names = dict.fromkeys(f"{alias.name}.{DOMAIN}" for alias in self.aliases)
+        node_names = [name for name in self.names if name == f"{get_first_label(name)}.{DOMAIN}"]
+        pointers: dict[str, str] = {}
+        for name in (*(name for name in node_names if name not in alias_names), *alias_names):
+            if name in self.names:
+                pointers.setdefault(self.names[name].reverse_pointer, name)
+        return pointers
+
+    @cached_property
+    def subnet_hosts(self) -> Collection[Address]:
+        return {alias.address for alias in self.aliases if alias.address}
+
+    def find(self, name: str, reach: Collection[Network]) -> Address | None:
+        """Return the address of a name for a guest with routes to the networks in `reach`, or None.
+
+        A host in any other subnet has no name. The guest would look for its address in its own network, unencrypted.
+        """
+        address = self.names.get(name)
+        if address in self.subnet_hosts and address is not None and not covers(reach, address):
+            return None
+        return address
+
+    def list_split_resolvers(self, name: str, reach: Collection[Network]) -> list[Address]:
+        """Return the resolvers of the split domain that `name` is in, as far as they are in the guest's `reach`."""
+        split = find_split_domain(self.split_domains, name)
+        if split is None:
+            return []
+        return [address for address in split.resolvers if covers(reach, address)]
+
+
+def add_short_names(nodes: Names) -> Names:
     """Also list each node as `db1` and `db1.mesh`, whatever domain its name has. If several have the same first label,
     the one with the fewest labels gets these, and a node's full name always stays its own."""
     names = dict(nodes)
     for name in sorted(nodes, key=lambda name: (name.count("."), name)):
         label, _, _ = name.partition(".")
-        for alias in (label, f"{label}.{DOMAIN}"):
-            names.setdefault(alias, nodes[name])
+        for short_name in (label, f"{label}.{DOMAIN}"):
+            names.setdefault(short_name, nodes[name])
     return names
 
 
-def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | None:
+def answer(
+    query: Query, directory: Directory, reach: Collection[Network] = (), *, has_exit: bool = False
+) -> bytes | None:
     """Return the response to a guest's query, or None if the query must be passed on to this host's resolvers.
 
-    `names` are the nodes' names, and `has_exit` means that the guest reaches the Internet through this host. A node's
-    full name, such as `mail.example.com`, is passed on, because public DNS may know it too.
+    `reach` has the networks that the guest's tunnel leads to, and `has_exit` means that it reaches the Internet through
+    this host. A node's full name, such as `mail.example.com`, is passed on, because public DNS may know it too.
     """
     if query.error:
         return encode_response(query, query.error)
@@ -52,17 +106,21 @@ def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | Non
     if zone == _RESOLVER_ZONE:
         return encode_response(query, zone=zone)
 
-    # Don't pass on the reverse lookup of a private address. systemd-resolved and dnsmasq would answer it from the
-    # operator's own lines in /etc/hosts.
-    is_reverse_lookup = query.type == rdatatype.PTR and query.name.endswith((".arpa", ".ip6.int"))
-    if is_reverse_lookup and not _is_public_pointer(query.name):
-        return encode_response(query, rcode.NXDOMAIN, zone=zone)
+    # Only pass on the reverse lookup of a private address if it goes to a subnet's resolver. systemd-resolved and
+    # dnsmasq would answer it from the operator's own lines in /etc/hosts.
+    if query.type == rdatatype.PTR and query.name.endswith((".arpa", ".ip6.int")):
+        name = directory.pointers.get(query.name)
+        if name is not None and directory.find(name, reach) is not None:
+            return encode_pointer(query, name)
+        if not _is_public_pointer(query.name) and not directory.list_split_resolvers(query.name, reach):
+            return encode_response(query, rcode.NXDOMAIN, zone=zone)
 
     # Answer for our domain, `mesh`, here. Passing such a query on would tell strangers about the nodes.
     is_in_our_domain = query.name.endswith(f".{DOMAIN}")
     has_no_domain = "." not in query.name
-    if query.name in names and (is_in_our_domain or has_no_domain):
-        return encode_addresses(query, [names[query.name]])
+    address = directory.find(query.name, reach)
+    if address is not None and (is_in_our_domain or has_no_domain):
+        return encode_addresses(query, [address])
     if query.name == DOMAIN:  # the domain itself exists, but has no records
         return encode_response(query, zone=zone)
     if is_in_our_domain:
@@ -82,7 +140,7 @@ def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | Non
 def _find_zone(name: str) -> str:
     """Return the zone in whose name this server answers for `name`. For any other name, that is the root, ""."""
     for zone in _LOCAL_ZONES:
-        if f".{name}".endswith(f".{zone}"):
+        if is_in_domain(name, zone):
             return zone
     return ""
 

@@ -6,44 +6,79 @@ names, we ask the servers behind that resolver. For all others we don't, because
 
 /etc/hosts also has the nodes. If the public knows one by its full name, the guest has been using that without its
 tunnel, and may have no right to the same service through the mesh. So it gets the public address.
+
+A name in a domain of --split-dns goes to that domain's resolvers and to no other, if the guest's tunnel leads to their
+subnet. For any other guest, it is an ordinary name.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from privhelper.addressing import Address, Network
+from privhelper.rules import covers
+from wesher.common.config.names import find_split_domain
 from wesher.common.dns import files
 from wesher.common.dns.messages import Query, Response
 from wesher.common.dns.transport import ask_in_turn
 from wesher.gateway.names import sources
-from wesher.gateway.names.answers import Names, encode_addresses, encode_failure, is_host_only
+from wesher.gateway.names.answers import Directory, encode_addresses, encode_failure, is_host_only
+
+_RESOLVED_STUBS: Final = ("127.0.0.53", "127.0.0.54")
 
 
-def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network], nodes: Names) -> bytes:
+def resolve(
+    query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network], directory: Directory
+) -> bytes:
     """Ask this host's resolvers, and return the response for a guest that may reach the networks in `reach`.
 
-    `message` is the guest's query as it arrived, and `query` is its parsed form. For a name or an alias of one of the
-    `nodes`, the answer of public DNS is preferred.
+    `message` is the guest's query as it arrived, and `query` is its parsed form. For a name or a CNAME of one of the
+    nodes in the `directory`, the answer of public DNS is preferred.
 
     The resolvers are asked over the same `kind` of socket as the guest has used, so a truncated answer makes the guest
     itself switch to TCP. Raises OSError if this host's files or addresses can't be read.
     """
-    if query.name in nodes:
-        public_message = _find_public(query, message, kind, nodes)
-        overlay_address = nodes[query.name]
-        return public_message or encode_addresses(query, [overlay_address])
+    address = directory.find(query.name, reach)
+    if address is not None:
+        return _find_public(query, message, kind, directory) or encode_addresses(query, [address])
+
+    if split_resolvers := directory.list_split_resolvers(query.name, reach):
+        return _ask_subnet(query, message, kind, split_resolvers, directory)
 
     resolvers = files.read_resolvers()
+    if find_split_domain(directory.split_domains, query.name):  # systemd-resolved would ask the subnet all the same
+        others = [resolver for resolver in resolvers if resolver.address not in _RESOLVED_STUBS]
+        resolvers = others or files.read_upstreams()
     response = ask_in_turn(query, message, kind, resolvers, _is_success)
     if response is None:
         return encode_failure(query)
-    if response.has_alias and _leads_to_node(response, nodes):  # the resolver may have followed a CNAME into /etc/hosts
-        public_message = _find_public(query, message, kind, nodes)
+    if response.has_alias and _leads_to_node(response, directory):  # it may have followed a CNAME into /etc/hosts
+        public_message = _find_public(query, message, kind, directory)
         return public_message or response.message
 
     return _replace_host_only_addresses(query, message, kind, response, resolvers=resolvers, reach=reach)
+
+
+def _ask_subnet(
+    query: Query, message: bytes, kind: socket.SocketKind, addresses: Sequence[Address], directory: Directory
+) -> bytes:
+    """Return the response of the resolvers at `addresses`, which are in a subnet, or a failure if none gives one."""
+    resolvers = []
+    for address in addresses:
+        if covers(directory.direct_subnets, address):
+            resolvers.append(files.Resolver(str(address)))
+        elif directory.overlay_address is not None:
+            # From any other source, the query could go to a local resolver that has the same address.
+            resolvers.append(files.Resolver(str(address), source=str(directory.overlay_address)))
+
+    response = ask_in_turn(query, message, kind, resolvers, _is_success)
+    if response is None:
+        return encode_failure(query)
+    if _has_host_only_address(response, unreachable=()):
+        return _encode_usable_addresses(query, response, unreachable=())
+    return response.message
 
 
 def _replace_host_only_addresses(
@@ -109,8 +144,8 @@ def _encode_usable_addresses(query: Query, response: Response, unreachable: Coll
     return encode_addresses(query, usable)
 
 
-def _find_public(query: Query, message: bytes, kind: socket.SocketKind, nodes: Names) -> bytes | None:
-    """Return the response that the public gets for a name of one of the `nodes`, or None if the name isn't public.
+def _find_public(query: Query, message: bytes, kind: socket.SocketKind, directory: Directory) -> bytes | None:
+    """Return the response that the public gets for a name of one of the nodes, or None if the name isn't public.
 
     A name that merely has no address of this type is public. Raises OSError if the resolvers' files can't be read.
     """
@@ -118,10 +153,10 @@ def _find_public(query: Query, message: bytes, kind: socket.SocketKind, nodes: N
     response = ask_in_turn(query, message, kind, servers, _is_success)
     if response is None or response.is_failure or response.is_unknown_name:
         return None
-    if _leads_to_node(response, nodes) or not all(address.is_global for address in response.addresses):
+    if _leads_to_node(response, directory) or not all(address.is_global for address in response.addresses):
         return None
     return response.message
 
 
-def _leads_to_node(response: Response, nodes: Names) -> bool:
-    return not set(response.addresses).isdisjoint(nodes.values())
+def _leads_to_node(response: Response, directory: Directory) -> bool:
+    return not set(response.addresses).isdisjoint(directory.names.values())

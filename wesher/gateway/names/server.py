@@ -23,10 +23,10 @@ from wesher.common.dns.messages import parse_query
 from wesher.common.dns.transport import MAX_MESSAGE_BYTES, receive, send
 from wesher.common.host.users import drop_all_privileges
 from wesher.common.output.messages import UserError
-from wesher.gateway.names.answers import Names, answer
+from wesher.gateway.names.answers import Directory, answer
 from wesher.gateway.names.resolvers import resolve
 from wesher.gateway.names.service import Client, read_clients
-from wesher.gateway.names.sources import read_names
+from wesher.gateway.names.sources import read_directory
 from wesher.gateway.rules import NAMES_PORT
 
 _IP_FREEBIND: Final = 15  # from ip(7); IPv6 sockets take it too
@@ -147,14 +147,14 @@ def _respond(message: bytes, client: Client, kind: socket.SocketKind) -> bytes |
     query = parse_query(message)
     if query is None:
         return None
-    names = _read_names_once_a_second(client.interface, int(time.monotonic()))
-    response = answer(query, names, has_exit=client.has_exit)
+    directory = _read_directory_once_a_second(client.interface, int(time.monotonic()))
+    response = answer(query, directory, client.reach, has_exit=client.has_exit)
     if response:
         return response
-    return resolve(query, message, kind, client.reach, names)
+    return resolve(query, message, kind, client.reach, directory)
 
 
 @lru_cache(maxsize=32)
-def _read_names_once_a_second(interface: str, _second: int) -> Names:
+def _read_directory_once_a_second(interface: str, _second: int) -> Directory:
     """Return the names of the mesh on `interface`. `_second` is only there to make the cached result expire."""
-    return read_names(interface) if interface else {}
+    return read_directory(interface) if interface else Directory({})

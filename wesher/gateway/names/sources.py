@@ -1,4 +1,4 @@
-"""The name server's data sources: the nodes' names, and this host's own names and addresses."""
+"""The name server's data sources: the mesh's names, and this host's own names and addresses."""
 
 from __future__ import annotations
 
@@ -9,45 +9,46 @@ from contextlib import closing, suppress
 from privhelper.addressing import Address
 from privhelper.netlink import Netlink, connect
 from privhelper.rtnetlink import read_addresses
+from wesher.common.config.names import get_first_label
 from wesher.common.dns.files import parse_hosts
 from wesher.common.host.files import read_text
-from wesher.common.service.running_helper import find_helper, list_hosts_files
-from wesher.gateway.names.answers import Names, add_aliases
+from wesher.common.service.running_helper import ConfiguredSettings, list_hosts_files
+from wesher.gateway.names.answers import Directory, add_short_names
 
 
-def read_names(interface: str) -> Names:
+def read_directory(interface: str) -> Directory:
     """Return the names of the mesh on `interface`. What cannot be read at the moment is left out."""
-    nodes: dict[str, Address] = {}
+    published = ConfiguredSettings(interface)
+    settings = published.recall_all()
+
+    written: dict[str, Address] = {}
     for path in list_hosts_files(interface):
         with suppress(OSError):
-            nodes |= parse_hosts(read_text(path), interface)
-    with suppress(OSError):
-        nodes |= _read_own_name(interface)
-    return add_aliases(nodes)
+            written |= parse_hosts(read_text(path), interface)
+    # While this node has no overlay address, its aliases point to the loopback address.
+    names = {name: address for name, address in written.items() if not address.is_loopback}
+
+    # The hosts file may lack this node's own name, or only have it with a suffix.
+    own_name = published.find("node-name")  # None unless the helper is running
+    own_address = _read_overlay_address(interface) if own_name else None
+    if own_name and own_address is not None:
+        suffix = settings.get_text("hosts-suffix")
+        hosts_name = f"{own_name}.{suffix}" if suffix and "." not in own_name else own_name
+        if get_first_label(own_name) not in {alias.name for alias in settings.aliases}:
+            names[hosts_name.lower()] = own_address
+
+    direct_subnets = settings.with_values({"routes": published.recall("guard-routes") or ""}).direct_subnets
+    return Directory(add_short_names(names), settings.aliases, settings.split_dns, own_address, direct_subnets)
 
 
-def _read_own_name(interface: str) -> Names:
-    """Return this node's own name with its overlay address, or {} if it has no helper or no address. Raises OSError if
-    the interface can't be read.
-
-    The hosts file can't be relied on for this, because a node without a hosts-suffix doesn't list itself there.
-    """
-    helper = find_helper(interface)
-    if helper is None:
-        return {}
-
-    name = helper.settings.get("node-name", "")
-    suffix = helper.settings.get("hosts-suffix", "")
-    if suffix and "." not in name:
-        name = f"{name}.{suffix}"
-
-    link = socket.if_nametoindex(interface)
-    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        addresses = read_addresses(routing)
-    for address in addresses:
-        if address.index == link and not address.local.is_link_local:
-            return {name.lower(): address.local}
-    return {}
+def _read_overlay_address(interface: str) -> Address | None:
+    """Return this node's overlay address, or None if it has none, or the interface can't be read."""
+    with suppress(OSError), closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        link = socket.if_nametoindex(interface)
+        for address in read_addresses(routing):
+            if address.index == link and not address.local.is_link_local:
+                return address.local
+    return None
 
 
 def read_own_addresses() -> set[Address]:
