@@ -103,6 +103,7 @@ class FakeHost:
     known_guests: tuple[protocol.KnownGuest, ...] = ()
     knows_protocols: bool = True
     knows_second_hubs: bool = True
+    knows_names: bool = True
     exit_filter: ExitFilter | None = field(default_factory=ExitFilter)  # None in a version without one
     public_addresses: tuple[Address, ...] = ()
     clock_lag_s: int = 0
@@ -479,6 +480,7 @@ class FakeHost:
             known_guests=self.known_guests,
             knows_protocols=self.knows_protocols,
             knows_second_hubs=self.knows_second_hubs,
+            knows_names=self.knows_names,
             exit_filter=self.exit_filter,
             public_addresses=self.public_addresses,
             networks=(*self.networks,),

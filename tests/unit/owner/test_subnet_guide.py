@@ -12,7 +12,7 @@ def test_the_guides_office_opens_to_the_staff_through_both_gateways(desk: Desk) 
     desk.own("gw1", "gw2", "anna", "web1")
     desk.append('["*"]\nallow = []\n')
     desk.succeed("apply")
-    (office,) = pages.SUBNETS.list_blocks("toml")
+    office, _names = pages.SUBNETS.list_blocks("toml")
     desk.append(office)
 
     planned = json.loads(desk.run("plan --json").out)["nodes"]

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final
 
 from privhelper.addressing import Network
-from wesher.common.config.changes import Change
+from wesher.common.config.changes import SETTABLE, Change
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.settings import Settings
 from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.policy import Policy
-from wesher.common.rpc.protocol import Facts
+from wesher.common.rpc.protocol import Facts, Values
+
+_NAME_SETTINGS: Final = ("aliases", "split-dns")
 
 
 @dataclass(frozen=True)
@@ -85,3 +88,17 @@ def find_missing_feature(node: Facts, policy: Policy) -> str:
 
 def describe_too_old(name: str, feature: str) -> str:
     return f"its wesher is too old for {feature}; first run: wesher-owner upgrade {name} FILE"
+
+
+def list_unknown_settings(node: Facts, settings: Settings) -> list[str]:
+    """Return the names of the `settings` that have a value, but that the node's release lacks."""
+    if node.knows_names:
+        return []
+    return [name for name in _NAME_SETTINGS if settings.get_explicit(name)]
+
+
+def encode_settings(node: Facts, settings: Settings) -> Values:
+    """Return the `settings` for a request to the node. It would refuse one that its release lacks, even if that is only
+    to have its default."""
+    unknown = [] if node.knows_names else [SETTABLE[name].env_var for name in _NAME_SETTINGS]
+    return tuple((variable, text) for variable, text in settings.items() if text or variable not in unknown)

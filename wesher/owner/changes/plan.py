@@ -23,11 +23,12 @@ from wesher.owner.changes.closing import leave_out_guests
 from wesher.owner.changes.exits import ExitChange, compare_exits, list_exit_warnings
 from wesher.owner.changes.hubs import GuestChange, HubChange
 from wesher.owner.changes.lockout import Lockout, LockoutGuard
-from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.changes.nodes import NodeChange, encode_settings
 from wesher.owner.fleet.census import find_approved_keys
 from wesher.owner.fleet.drift import predict_settings, select_changes
 from wesher.owner.fleet.fleet import Fleet
 from wesher.owner.fleet.guest_routes import describe_missing_routes
+from wesher.owner.fleet.names import describe_idle_names
 
 IDLE_ASSERTION: Final = "idle assertion"
 """The `check` of the finding about an assertion that matches no node, and so could never fail."""
@@ -197,7 +198,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     requests = {}
     nodes = {}
     for name, node in facts.items():
-        values = tuple(file.select(name).items())
+        values = encode_settings(node, file.select(name))
         requests[name] = GetPlan(values=values, non_relays=non_relays, cut_off=tuple(scope.cut_off))
         if changes := list_changes(node.saved_settings, select_changes(file, node)):
             nodes[name] = NodeChange.of(node.saved_settings, changes)
@@ -217,6 +218,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
 
     # Warn of whatever in the file probably isn't what was meant, such as a section that matches no node.
     doubts = [*file.list_doubts([*fleet.names, *fleet.tokens]), *describe_missing_routes(file)]
+    doubts += describe_idle_names(file, [*fleet.names, *fleet.tokens])
     findings += map(warning, dict.fromkeys(doubts))
 
     # A plan for new nodes only has the exits filter their public addresses, which no mistake elsewhere may prevent.

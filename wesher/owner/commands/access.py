@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from privhelper.options import Alias
 from wesher.common.config.patterns import NameIndex
 from wesher.common.config.ports import PortRange, Ports
 from wesher.common.mesh_file.inventory import matches, suggest
@@ -26,9 +27,17 @@ class _Question(NamedTuple):
     port: Ports | None
 
     @classmethod
-    def parse(cls, argument: str) -> _Question:
-        """Read NODE or NODE:PORT. Raises CommandError if the port is invalid."""
+    def parse(cls, argument: str, aliases: Mapping[str, Alias]) -> _Question:
+        """Read NODE or NODE:PORT, where NODE may be an alias. Raises CommandError if the port is invalid, or the alias
+        is not a node's."""
         word, colon, port = argument.partition(":")
+        if alias := aliases.get(word.lower()):
+            if not alias.node:
+                raise CommandError(
+                    f"{word} is the host {alias.address} in a subnet; name its gateway instead, or test one device "
+                    f"with: wesher-owner why DEVICE {word}:{port or 'PORT'}"
+                )
+            word = alias.node
         if not colon:
             return cls(word, None)
         with suppress(ValueError):
@@ -46,7 +55,7 @@ def show_access(project: Project, words: Sequence[str], source: str, *, as_json:
     """
     file = project.read_trusted()
     inventory = file.inventory
-    questions = [_Question.parse(word) for word in words or ["*"]]
+    questions = [_Question.parse(word, file.aliases) for word in words or ["*"]]
     selection = Selection.parse(inventory, [question.word for question in questions])
     source_patterns = expand_word(inventory, source or "*")
 

@@ -9,6 +9,7 @@ from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.owner import terminal
 from wesher.owner.changes.comparison import compare_nodes, list_deleted_assertions, list_idle_assertions, list_refusals
 from wesher.owner.fleet.guest_routes import describe_missing_routes
+from wesher.owner.fleet.names import describe_idle_names
 from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_regrouped, list_untrusted
 from wesher.owner.views import comparison as view
@@ -29,7 +30,7 @@ def compare_files(project: Project, old_path: str, *, as_json: bool) -> None:
         raise CommandError(f"{project.path}: {refusal}")
 
     # Warn of sections and names that match nothing. As no node is asked, we know no names beyond those in the file.
-    likely_mistakes = [*new.list_doubts(names=()), *describe_missing_routes(new)]
+    likely_mistakes = [*new.list_doubts(names=()), *describe_missing_routes(new), *describe_idle_names(new, names=())]
     for warning in dict.fromkeys(likely_mistakes):
         terminal.warn(warning)
 

@@ -13,6 +13,7 @@ from wesher.common.admission.grants import Grant
 from wesher.common.admission.statements import Statements
 from wesher.common.admission.token import Invitation, encode_token
 from wesher.common.config.changes import BY_VARIABLE
+from wesher.common.config.names import get_first_label
 from wesher.common.config.options import describe_value
 from wesher.common.host.clock import EPOCH_2020, format_date
 from wesher.common.host.deadlines import describe_deadline
@@ -37,13 +38,15 @@ def invite(project: Project, inviter: Inviter, name: str | None) -> None:
     """Print a token with which a machine joins, and then waits for `approve`. With a `name`, the token also has that
     node's settings from the file.
 
-    Raises CommandError if a guest has that name, or if no node supplies a token.
+    Raises CommandError if a guest or an alias has that name, or if no node supplies a token.
     """
     file = project.read_trusted()
     inventory = file.inventory
     net = require_net(inventory)
     if name and name.lower() in inventory.guests:
         raise CommandError(f"{name} is already the name of a guest; choose another")
+    if name and get_first_label(name) in file.aliases:
+        raise CommandError(f"{get_first_label(name)} is already an alias in the mesh file; choose another name")
 
     with project.open_session() as session:
         facts = survey_mesh(session, inventory)

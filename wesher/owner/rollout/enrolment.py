@@ -23,7 +23,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.changes.exits import list_exit_nodes
 from wesher.owner.changes.hubs import list_drift
-from wesher.owner.changes.nodes import NodeChange, find_missing_feature
+from wesher.owner.changes.nodes import NodeChange, find_missing_feature, list_unknown_settings
 from wesher.owner.changes.plan import Scope
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, write_logins
@@ -128,6 +128,8 @@ class Enrolment:
             host_facts = self.hosts[name]
             if host_facts and (feature := find_missing_feature(host_facts, self.file.select_policy(name))):
                 raise CommandError(f"{name} has a wesher that is too old for {feature}; install this release there")
+            if host_facts and (unknown := list_unknown_settings(host_facts, self.file.select(name))):
+                raise CommandError(f"{name} has a wesher that is too old for {unknown[0]}; install this release there")
         if not self.founder:  # an existing mesh needs a node that accepts our signatures
             signing.check_is_obeyed(mesh_nodes.values())
 

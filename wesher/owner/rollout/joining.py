@@ -13,6 +13,7 @@ from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Join, Refusal, Running
 from wesher.common.wording.faults import Fault
 from wesher.owner import terminal
+from wesher.owner.changes.nodes import encode_settings
 from wesher.owner.remote.session import check_name, read_running, require_running, retry
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, Refused, TooOld
 from wesher.owner.rollout.signing import require_net
@@ -134,7 +135,7 @@ class Joining:
             identity["WESHER_NODE_NAME"] = name
 
         request = Enrol(
-            values=tuple(self.file.select(name).items()),
+            values=encode_settings(facts, self.file.select(name)),
             identity=tuple(identity.items()),
             may_open=name in self.may_open,
         )

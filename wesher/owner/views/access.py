@@ -13,6 +13,7 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
+from privhelper.rules import covers
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.config.ports import PROTOCOLS, Ports
@@ -24,6 +25,7 @@ from wesher.owner.fleet.access import Access, Admission, list_unsigned_names, lo
 from wesher.owner.fleet.drift import find_deviations, list_setting_drift
 from wesher.owner.fleet.fleet import Fleet, NodeState
 from wesher.owner.fleet.guests import drop_guest_nets, find_expiry_problem
+from wesher.owner.fleet.names import NameInUse, list_names_in_use
 from wesher.owner.views import firewalls
 from wesher.owner.views.effects import GroupNames
 from wesher.owner.views.exits import ExitView
@@ -322,6 +324,16 @@ class AccessView:
         """The ports that wesher itself uses. All nodes have the same two."""
         return {port for facts in self._fleet.facts.values() for port in facts.saved_settings.own_ports}
 
+    def _list_names(self) -> list[NameInUse]:
+        """Return the aliases and split domains that lead to the destinations, or into their subnets."""
+        nodes = {name.lower() for destination in self._destinations for name in destination.names}
+        subnets = {subnet for destination in self._destinations for subnet in destination.policy.subnets}
+        return [
+            used
+            for used in list_names_in_use(self._fleet.facts)
+            if used.node in nodes or any(covers(subnets, address) for address in used.addresses)
+        ]
+
     def to_json(self) -> dict[str, object]:
         """Return the result of `access --json`. `rules` has the rows of the main table, and `exits` has what guests can
         reach at the nodes' public addresses."""
@@ -329,6 +341,7 @@ class AccessView:
         return {
             "rules": [permission._asdict() for permission in self._permissions],
             "exits": [access._asdict() for access in self._exits.list_access(names)],
+            "names": [{"name": used.name, "target": used.target, "nodes": used.nodes} for used in self._list_names()],
             "members": members_to_json(self._fleet.members),
             "errors": {name: " ".join(lines) for name, lines in self._fleet.failures.items()},
         }
@@ -355,6 +368,9 @@ class AccessView:
         names = {name for destination in self._destinations for name in destination.names}
         if exit_rows := [access.row for access in self._exits.list_access(names)]:
             parts += ["", terminal.Table(("NODE", "PUBLIC ADDRESS", "PORTS", "THROUGH", "OPEN TO"), exit_rows)]
+
+        if name_rows := [(used.name, used.target, abbreviate_list(used.nodes, 20)) for used in self._list_names()]:
+            parts += ["", terminal.Table(("NAME", "STANDS FOR", "ON"), name_rows)]
 
         # The notes warn where an exit node lets guests bypass a node's rules, which is moot for a wide open node.
         filtering = [destination for destination in self._destinations if not destination.policy.is_wide_open]

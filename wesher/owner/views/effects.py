@@ -14,7 +14,9 @@ from functools import cache
 from typing import Final
 
 from privhelper.addressing import Network
+from privhelper.options import Alias
 from wesher.common.config.changes import Change
+from wesher.common.config.names import describe_target
 from wesher.common.config.patterns import NameIndex
 from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
@@ -26,6 +28,7 @@ from wesher.owner import terminal
 from wesher.owner.changes.nodes import NodeChange
 from wesher.owner.fleet.guest_routes import list_reach
 from wesher.owner.fleet.guests import drop_guest_nets
+from wesher.owner.fleet.names import list_effective
 
 WIDE_OPEN: Final = "every node can reach every port"
 
@@ -71,7 +74,7 @@ class EffectWording:
                 *self._describe_added_subnets(change),
             ]
 
-        effects = list(self._effects_cache[policies])
+        effects = [*self._effects_cache[policies], *_describe_names(change)]
 
         # Moving one of wesher's own ports opens the new port, whatever the rules say.
         for option, old, new in change.changes:
@@ -219,6 +222,28 @@ class EffectWording:
         if grant.target.destination is None:
             text += _mention_subnets(self._list_kept_subnets(change))
         return text
+
+
+def _describe_names(change: NodeChange) -> Iterator[str]:
+    """Yield the aliases and split domains that start or stop having an effect on the node and its guests."""
+    before = dict.fromkeys(list_effective(change.old))
+    after = dict.fromkeys(list_effective(change.new))
+
+    for entry in after:
+        if entry in before:
+            continue
+        if isinstance(entry, Alias):
+            yield f"resolves {entry.name} to {describe_target(entry)}"
+        else:
+            yield f"asks {' or '.join(map(str, entry.resolvers))} for the names in {entry.domain}"
+
+    for entry in before:
+        if entry in after:
+            continue
+        if isinstance(entry, Alias):
+            yield f"no longer resolves {entry.name} to {describe_target(entry)}"
+        else:
+            yield f"no longer asks {' or '.join(map(str, entry.resolvers))} for the names in {entry.domain}"
 
 
 def _overlaps(subnet: Network, networks: Iterable[Network]) -> bool:

@@ -72,6 +72,7 @@ def describe_plan(plan: Plan) -> list[terminal.Shown]:
         [make_guest_table(plan.exit_changes)],
         describe_settings(plan.nodes, plan.file.inventory),
         _describe_methods(plan),
+        _describe_members_without_names(plan),
     )
 
 
@@ -81,6 +82,21 @@ def _describe_methods(plan: Plan) -> Iterator[str]:
         names = [name for name in plan.settable if _METHODS[plan.methods[name]] == text]
         if names:
             yield f"{text}: {abbreviate_list(names, 20)}"
+
+
+def _describe_members_without_names(plan: Plan) -> Iterator[str]:
+    """Yield a reminder if names change, and the file has such names for members that `apply` can't reach."""
+    changed = {option.name for node in plan.nodes.values() for option, old, new in node.changes if old != new}
+    names = sorted(changed & {"aliases", "split-dns"})
+    labels = []
+    for state in plan.fleet.members:
+        if not state.member.is_go and any(plan.file.select(state.name).has(name) for name in names):
+            labels.append(state.label)
+    if labels:
+        yield (
+            f"Without a login, {abbreviate_list(list(dict.fromkeys(labels)))} will not get the new "
+            f"{' and '.join(names)}; copy the mesh file there, and run: sudo wesher set --file FILE"
+        )
 
 
 def make_guest_table(changes: Sequence[GuestChange]) -> terminal.Table:

@@ -188,6 +188,9 @@ _KEYS: Final = (
     ("db*", "no-direct", False),
     ("@bob", "members", ["bob-phone"]),
     ("db*", "public-ports", []),
+    ("*", "aliases", ["wiki=web1", "nas=192.168.7.20"]),
+    ("*", "aliases", ["wiki=db1"]),
+    ("hub*", "split-dns", ["office.example=192.168.7.1"]),
 )
 
 REMOVALS: Final[tuple[Edit, ...]] = (

@@ -21,7 +21,7 @@ OFFICE: Final = "192.168.7.0/24"  # a subnet behind the gateway
 PORTS: Final = (22, 443, 5432)
 PUBLIC_ADDRESSES: Final = {HUB: "45.33.1.1", SPARE_HUB: "45.33.1.2", GATEWAY: "45.33.1.3"}
 
-_SETTINGS: Final = ("allow", "routes", "accept-routes", "mtu", "hosts-suffix", "no-direct")
+_SETTINGS: Final = ("allow", "routes", "accept-routes", "mtu", "hosts-suffix", "no-direct", "aliases", "split-dns")
 
 
 class Right(NamedTuple):

@@ -36,7 +36,7 @@ from wesher.admin.diagnosis import proof
 from wesher.admin.guests import link as guest_link
 from wesher.admin.rpc import facts, probes
 from wesher.admin.rpc import guests as guest_requests
-from wesher.admin.settings import clients, container, planning, service
+from wesher.admin.settings import clients, container, names, planning, service
 from wesher.admin.settings.forwarding import update_forwarding
 from wesher.cli.internal import rpc
 from wesher.common import waiting
@@ -256,6 +256,7 @@ class Node(FakeHost):
         assert request.may_restart or not has_restarted
 
         changed = {name for name in BY_VARIABLE if old_settings.get(name, "") != self.settings.get(name, "")}
+        changed.discard("WESHER_ALIASES")  # which never take one
         if changed <= {"WESHER_ALLOW", "WESHER_GUESTS"}:
             assert not has_restarted or not all(old_settings.get(name) and self.settings.get(name) for name in changed)
 
@@ -466,6 +467,8 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         planning.has_record: lambda *_: False,
         planning.read_recorded_name: lambda *_: _host.node.name,
         planning.find_small_table: _ignore,
+        names.list_written_names: lambda *_: [],
+        names.has_resolved: lambda: True,
         planning.find_untrusted_bridges: lambda _: {},
         # The services
         service.restart: _host.restart,

@@ -589,6 +589,10 @@ class Promises(RuleBasedStateMachine):
     def _check_is_in_force(self, person: str, file: Tables) -> None:
         """The file is in force on all honest nodes. Without a login for the hub, its guests are named as unchecked."""
         targets = self.team.list_reached(person, file)
+        for name in targets:
+            meant = meaning.select_settings(file, name)
+            for setting in ("aliases", "split-dns"):
+                assert set(self.world.nodes[name].published[setting].split(",")) - {""} == meant.get(setting, set())
         if GATEWAY in targets:
             targets.add(OFFICE)
         differences = self.team.list_rights() ^ self.team.list_meant(person, file)
@@ -831,6 +835,19 @@ def test_rules_and_guests_change_without_restarts_except_on_old_nodes(history: P
         assert ("testing the tunnels" in done.screen) is bool(old_nodes)
     team.succeed("anna", "plan")
     assert {name for name, node in team.world.nodes.items() if node.restarts > restarts[name]} == set(old_nodes)
+
+
+def test_names_come_and_go_without_changing_any_right(history: Promises) -> None:
+    _route_bob_to_office(history)
+    rights = history.team.list_rights()
+    aliases = ToggleKey("*", "aliases", ["wiki=web1", "nas=192.168.7.20"])
+    split_dns = ToggleKey(HUB, "split-dns", ["office.example=192.168.7.1"])
+
+    for edit, hub_has in ((aliases, {"aliases"}), (split_dns, {"aliases", "split-dns"}), (aliases, {"split-dns"})):
+        history.apply("anna", [edit], None, None, cuts_off=False)
+        published = history.world.nodes[HUB].published
+        assert {setting for setting in ("aliases", "split-dns") if published[setting]} == hub_has
+        assert history.team.list_rights() == rights
 
 
 @pytest.mark.parametrize("trouble", [Trouble.REFUSES_RULES, Trouble.HELPER_DIES])

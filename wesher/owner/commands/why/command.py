@@ -25,7 +25,7 @@ def why(project: Project, source: str, target: str, via: str, *, as_json: bool) 
     invalid, or if the file is invalid or needs a review.
     """
     file = project.read_trusted()
-    arguments = Arguments.parse(file.inventory, source, target, via)
+    arguments = Arguments.parse(file.inventory, source, target, via, file.aliases)
     with project.open_session() as session:
         witnesses = Witnesses(session, file)  # the nodes that we ask; `meet` logs in to some, and reads their facts
         witnesses.meet(arguments.list_ends(file.inventory))

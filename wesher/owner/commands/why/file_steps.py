@@ -12,7 +12,9 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 
 from privhelper.addressing import Address, Network
+from privhelper.options import Alias
 from wesher.common.config.expiry import format_expiry, has_expired
+from wesher.common.config.names import describe_target
 from wesher.common.config.options import describe_value
 from wesher.common.config.ports import Ports
 from wesher.common.findings import Finding, broken, ok, unknown
@@ -84,6 +86,21 @@ def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Find
     if is_extended_in_file:
         return _not_applied(f"the access of {name} expired at {date}")
     return broken(Fault.GUEST_EXPIRED(name=name, date=date))
+
+
+def examine_alias(file: MeshFile, question: Question, alias: Alias, facts: Facts | None) -> Finding:
+    """Return the step that says whether the source knows the `alias`. `facts` are those of the first node on the path,
+    if it has answered. The alias of a host also needs a route, which is left to the later steps."""
+    node = question.entrance.name
+    if question.guest is not None and not (question.guest.has_names or question.guest.has_exit):
+        return broken(Fault.GUEST_WITHOUT_NAMES(name=question.source))
+    if facts is not None and alias in facts.saved_settings.aliases:
+        return ok(f"{node} has {alias.name} as an alias of {describe_target(alias)}")
+    if alias not in file.select(node.raw).aliases:
+        return broken(Fault.FILE_LACKS_ALIAS(name=node, other_name=alias.name, target=describe_target(alias)))
+    if facts is None:
+        return unknown(f"the mesh file gives {node} the alias {alias.name}, but only {node} knows whether it has it")
+    return _not_applied(f"{node} does not have {alias.name} as an alias of {describe_target(alias)}")
 
 
 def explain_missing_route(

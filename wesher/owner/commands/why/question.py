@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from privhelper.addressing import Address, Network
+from privhelper.options import Alias
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import parse_port
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
@@ -24,16 +25,18 @@ from wesher.owner.local.project import select_hubs
 class Arguments(NamedTuple):
     """What the user has typed, in lower case. `destination` is an address, or else the name of a node.
 
-    `hubs` are those through which to test a guest: the one in --via, or else all that it has.
+    `hubs` are those through which to test a guest: the one in --via, or else all that it has. If the user has typed
+    an `alias`, the destination is what that stands for.
     """
 
     source: str
     destination: Address | str
     port: int
     hubs: Sequence[str] = ()
+    alias: Alias | None = None
 
     @classmethod
-    def parse(cls, inventory: Inventory, source: str, target: str, via: str) -> Arguments:
+    def parse(cls, inventory: Inventory, source: str, target: str, via: str, aliases: Mapping[str, Alias]) -> Arguments:
         """Split and normalize the arguments. Raises CommandError for whatever the file alone shows to be wrong."""
         host, _, port_text = target.lower().rpartition(":")
         if port_text.endswith("/udp"):
@@ -43,15 +46,18 @@ class Arguments(NamedTuple):
             raise CommandError("write DESTINATION:PORT with a port number from 1 to 65535, such as db1:5432")
 
         destination = _parse_destination(inventory, host)
+        alias = aliases.get(str(destination))
+        if alias is not None:
+            destination = alias.address or alias.node
         if _belongs_to_guest(inventory, destination):
             raise CommandError(f"{host} belongs to a guest, and nothing can connect to one; name the guest first")
 
         source = source.lower()
         if source in inventory.guests:
-            return cls(source, destination, port, select_hubs(inventory, source, via))
+            return cls(source, destination, port, select_hubs(inventory, source, via), alias)
         if via:
             raise CommandError(f"{Name(source)} is not a guest of the mesh file; leave out --via")
-        return cls(source, destination, port)
+        return cls(source, destination, port, alias=alias)
 
     def list_ends(self, inventory: Inventory) -> list[str]:
         """Return the nodes to ask first: the source or its hubs, and the destination.
@@ -94,6 +100,7 @@ class Question:
     tunnel        that of the guest's tunnels which is tested
     entrance      the first node on the path: the source itself, or the node that serves it
     destination   a node, or the address of a host in a subnet
+    alias         the name under which the user has asked for the destination, if it isn't its own
     """
 
     source: Name
@@ -102,6 +109,7 @@ class Question:
     entrance: Member
     destination: Member | Address
     port: int
+    alias: Alias | None = None
 
     @property
     def source_address(self) -> Address | None:
@@ -179,6 +187,7 @@ def resolve(
         entrance=entrance,
         destination=destination,
         port=arguments.port,
+        alias=arguments.alias,
     )
 
 
@@ -215,7 +224,7 @@ def _find_destination(
     """
     if isinstance(destination, str):
         if destination not in nodes:
-            fix = _suggest(destination, nodes) or "; for a host in a subnet, use its address"
+            fix = _suggest(destination, nodes) or "; for a host in a subnet, use its address or an alias"
             raise CommandError(f"{Name(destination)} is not a known node{fix}")
         return nodes[destination]
 

@@ -167,9 +167,17 @@ class Walk:
 
     def run(self) -> list[Finding]:
         """Return all steps of the connection, which can take a minute or two."""
-        if self.question.guest is None or self.question.tunnel is None:
-            return list(self._walk_from_node())
-        return list(self._walk_from_guest(self.question.guest, self.question.tunnel))
+        question = self.question
+        findings = []
+        if question.alias is not None:
+            entrance = question.entrance.name
+            facts = self.witnesses.facts.get(entrance.raw)
+            step = file_steps.examine_alias(self.witnesses.file, question, question.alias, facts)
+            findings.append(_as_step(entrance, "alias", step))
+
+        if question.guest is None or question.tunnel is None:
+            return [*findings, *self._walk_from_node()]
+        return [*findings, *self._walk_from_guest(question.guest, question.tunnel)]
 
     def _walk_from_node(self) -> Iterator[Finding]:
         """Yield the steps of a connection from a node.

@@ -14,6 +14,7 @@ from wesher.common.config.ports import ALL_TRAFFIC
 from wesher.common.wording.text import abbreviate_list, shorten
 from wesher.owner.fleet.endpoints import Result
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.names import list_names_in_use
 from wesher.owner.invocation import adapt_commands
 from wesher.owner.views.report.devices import Condition, Device, Mesh, PathKind, group_by
 from wesher.owner.views.report.findings import CONDITIONS, judge
@@ -56,6 +57,7 @@ def render(fleet: Fleet, cut_short: Collection[str] = ()) -> Iterator[str]:
         findings=findings,
         map=mesh_map,
         matrix=Matrix(mesh),
+        names_in_use=sorted(list_names_in_use(fleet.facts), key=lambda used: -len(used.nodes)),
         style=style,
         style_hash=b64encode(sha256(style.encode()).digest()).decode(),
         time=f"{datetime.fromtimestamp(fleet.now, UTC):%Y-%m-%d %H:%M} UTC",
