@@ -211,6 +211,7 @@ def test_a_token_opens_nothing_of_the_host_unasked(invited: tuple[Node, Invitati
     assert host.read(SETTINGS) == before
 
     risky = {"accept-routes": "203.0.113.0/24=gw1", "routes": "192.168.77.0/24", "hosts-suffix": "example.com"}
+    risky["split-dns"] = "example.org=203.0.113.53"
     token = encode_token(replace(invitation, settings=(("allow", "none"), *risky.items())))
     for _ in risky:
         (fix,) = re.findall("`sudo wesher (.*?)`", join(host, token).stderr)

@@ -114,8 +114,13 @@ def refuse_risky_values(path: str, values: Mapping[str, str]) -> None:
             risks["accept-routes"] = f"a route to the public subnet {subnet}, which {_DIVERTS}"
 
     suffix = settings.get_explicit("hosts-suffix")
-    if suffix and suffix.lower().rpartition(".")[2] not in _UNUSED_DOMAINS:
+    if suffix and not _is_unused_domain(suffix):
         risks["hosts-suffix"] = f"the hosts suffix {suffix}, which would let nodes impersonate servers in that domain"
+
+    # Aliases are no such risk: each only gets the lines that a node of that name would, and leads into the mesh.
+    for domain, _ in settings.split_dns:
+        if not _is_unused_domain(domain):
+            risks["split-dns"] = f"split-dns for {domain}, which would let the mesh answer for all names in that domain"
 
     for name in ("routes", "forward-from"):
         if subnets := settings.get_explicit(name):
@@ -191,6 +196,11 @@ def _parse_to_same_value(name: str, text: str, value: str) -> bool:
         return bool(parse(text) == parse(value))
     except ValueError:
         return False
+
+
+def _is_unused_domain(domain: str) -> bool:
+    _, _, top_level = domain.lower().rpartition(".")
+    return top_level in _UNUSED_DOMAINS
 
 
 def _is_private_net(net: Network) -> bool:
