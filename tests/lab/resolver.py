@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from tests.lab.internet import attach
-from tests.lab.lab import Lab
+from tests.lab.lab import Lab, Node
 from tests.lab.namespaces import inside
 
 RESOLVER_ADDRESS: Final = "45.33.53.53"
@@ -26,15 +26,21 @@ _ADDRESS_TYPES: Final = {4: 1, 6: 28}  # A and AAAA, by IP version
 
 
 class Resolver:
-    """Answers queries for the addresses in `records`. Call `serve` whenever `socket` is readable."""
+    """Answers queries for the addresses in `records`. Call `serve` whenever `socket` is readable.
 
-    def __init__(self, lab: Lab) -> None:
+    It notes the names that it is `asked` for. It is on the lab's Internet, unless it is given a `host` and one of
+    that host's addresses.
+    """
+
+    def __init__(self, lab: Lab, host: Node | None = None, address: str = RESOLVER_ADDRESS) -> None:
         self.records: dict[str, str] = {}
-        host = lab.add_node().inside
-        host.ip("address flush dev eth0 scope global", *attach("eth0", RESOLVER_ADDRESS))
-        with inside(host):
+        self.asked: list[str] = []
+        if host is None:
+            host = lab.add_node()
+            host.inside.ip("address flush dev eth0 scope global", *attach("eth0", address))
+        with inside(host.inside):
             self.socket = socket.socket(type=socket.SOCK_DGRAM)
-        self.socket.bind((RESOLVER_ADDRESS, 53))
+        self.socket.bind((address, 53))
 
     def serve(self) -> None:
         """Answer one query."""
@@ -69,7 +75,8 @@ class Resolver:
             at += 1 + length
         question = query[_HEADER.size : at + 5]
 
-        address = self.records.get(".".join(labels).lower())
+        self.asked.append(".".join(labels).lower())
+        address = self.records.get(self.asked[-1])
         answers = []
         kind = int.from_bytes(question[-4:-2])
         if address and kind == _ADDRESS_TYPES[ip_address(address).version]:
