@@ -48,7 +48,6 @@ def test_two_peers_with_one_address_are_a_fault(monkeypatch):
         ("tests.contract.fakes.FakeLink.remove_tunnel", "routes to nobody in force"),
         ("tests.contract.fakes.FakeLink.block", "addresses that would be open without their tunnels"),
         ("tests.contract.fakes.FakeDevice.clear", "something is left of what was taken down"),
-        ("privhelper.mesh.Mesh._close_hosts_file", "the name n1 points to an open address"),
     ],
 )
 def test_a_step_that_the_helper_leaves_out_is_a_fault(monkeypatch, broken, fault):
@@ -61,6 +60,14 @@ def test_a_step_that_the_helper_leaves_out_is_a_fault(monkeypatch, broken, fault
     monkeypatch.setattr(broken, lambda *args, **kwargs: None)
     with virtual_system(), pytest.raises(Fault, match=fault):
         start_and_stop()
+
+
+def test_a_name_that_points_to_an_open_address_is_a_fault():
+    with virtual_system():
+        cluster = Cluster(1)
+        one, other = start_mesh(cluster, 2)
+        one.system.link.unblock(other.overlay_addr)
+        assert list(Names(one).check(cluster.underlay.now, ())) == ["the name n2 points to an open address"]
 
 
 def test_a_name_that_points_to_another_node_is_a_fault():
