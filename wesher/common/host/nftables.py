@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
 from privhelper.addressing import Address, Network
-from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
+from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, each_attribute, nested
 from wesher.common.host.files import read_text
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.host.programs import find_program, run_program
@@ -33,6 +33,7 @@ from wesher.common.host.programs import find_program, run_program
 _NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08
 _GETCHAIN, _DELCHAIN, _GETRULE = 0xA04, 0xA05, 0xA07
 _NEWSET, _GETSET, _DELSET, _NEWSETELEM = 0xA09, 0xA0A, 0xA0B, 0xA0C
+_GETSETELEM = 0xA0D
 _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
 _NFPROTO_BRIDGE: Final = b"\7"  # its first byte
 
@@ -43,7 +44,7 @@ _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
 _SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
 _SET_ELEM_LIST_SET, _SET_ELEM_LIST_ELEMENTS = 2, 3
-_SET_ELEM_KEY, _SET_ELEM_FLAGS = 1, 3
+_SET_ELEM_KEY, _SET_ELEM_FLAGS, _SET_ELEM_EXPR = 1, 3, 7
 
 # Attributes of expressions
 _LIST_ELEM = 1
@@ -52,10 +53,12 @@ _DATA_VALUE, _DATA_VERDICT = 1, 2
 _VERDICT_CODE, _VERDICT_CHAIN = 1, 2
 _BITWISE_SREG, _BITWISE_DREG, _BITWISE_LEN, _BITWISE_MASK, _BITWISE_XOR = 1, 2, 3, 4, 5
 _CMP_SREG, _CMP_OP, _CMP_DATA = 1, 2, 3
+_COUNTER_PACKETS = 2
 _CT_DREG, _CT_KEY, _CT_DIRECTION, _CT_SREG = 1, 2, 3, 4
-_DYNSET_SET_NAME, _DYNSET_OP, _DYNSET_SREG_KEY = 1, 3, 4
+_DYNSET_SET_NAME, _DYNSET_OP, _DYNSET_SREG_KEY, _DYNSET_EXPR = 1, 3, 4, 7
 _FIB_DREG, _FIB_RESULT, _FIB_FLAGS = 1, 2, 3
 _IMMEDIATE_DREG, _IMMEDIATE_DATA = 1, 2
+_LIMIT_RATE, _LIMIT_UNIT, _LIMIT_BURST = 1, 2, 3
 _LOOKUP_SET, _LOOKUP_SREG = 1, 2
 _META_DREG, _META_KEY, _META_SREG = 1, 2, 3
 _PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
@@ -65,7 +68,7 @@ _REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps t
 _DROP, _ACCEPT, _JUMP, _GOTO, _RETURN = 0, 1, -3, -4, -5
 _SET_INTERVAL, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x10, 0x20
 _SET_ELEM_INTERVAL_END = 1
-_DYNSET_OP_UPDATE = 1
+_DYNSET_OP_ADD, _DYNSET_OP_UPDATE = 0, 1
 _META_PROTOCOL, _META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 1, 3, 6, 7, 10
 _META_NFPROTO, _META_L4PROTO, _META_PKTTYPE, _META_IIFGROUP = 15, 16, 19, 21
 _META_IIFKIND, _META_OIFKIND = 26, 27
@@ -82,6 +85,7 @@ _ETHERTYPES: Final = {4: 0x0800, 6: 0x86DD}
 _ADDRESS_TYPES: Final = {4: 7, 6: 8}
 """ipv4_addr and ipv6_addr. The kernel only stores a set's type, so that nft can print the elements."""
 _UNUSED_SET_ID: Final = 0xFFFF
+_PROTOCOL_TYPE: Final = 12  # inet_proto
 _PORT_TYPE: Final = 13  # inet_service
 _TYPE_BITS: Final = 6  # of each part in the type of a concatenation
 
@@ -114,6 +118,7 @@ class Comparison(IntEnum):
 class State(IntFlag):
     """What connection tracking makes of a packet."""
 
+    INVALID = 1
     ESTABLISHED = 2
     RELATED = 4
     NEW = 8
@@ -122,6 +127,7 @@ class State(IntFlag):
 class Status(IntFlag):
     """What has been done to a tracked connection."""
 
+    CONFIRMED = 8
     SNAT = 16
     DNAT = 32
 
@@ -194,6 +200,24 @@ def read_chains(table: str, *, is_bridge: bool = False) -> list[Chain]:
             )
         chains.append(chain)
     return chains
+
+
+def read_elements(table: str, name: str) -> dict[bytes, int]:
+    """Return the keys in a set, each with the packets on its counter, or 0 if it has none. Raises OSError."""
+    request = encode_table(table) + encode_text(_SET_ELEM_LIST_SET, name)
+    with open_netfilter() as netfilter:
+        parts = _dump(netfilter, _GETSETELEM, request, table)
+
+    counts = {}
+    for part in parts:
+        for _, item in each_attribute(part[_SET_ELEM_LIST_ELEMENTS]):
+            element = attributes(item)
+            expression = attributes(element.get(_SET_ELEM_EXPR, b""))
+            key = attributes(element[_SET_ELEM_KEY])[_DATA_VALUE]
+            counts[key] = 0
+            if expression.get(_EXPR_NAME) == b"counter\0":
+                counts[key] = int.from_bytes(attributes(expression[_EXPR_DATA])[_COUNTER_PACKETS])
+    return counts
 
 
 def _dump(netfilter: Netlink, kind: int, request: bytes, table: str) -> list[Mapping[int, bytes]]:
@@ -378,6 +402,27 @@ def add_port_ranges(table: str, name: str, ranges: Iterable[tuple[int, int]], se
             end = _data(_SET_ELEM_KEY, (last + 1).to_bytes(2))
             elements.append(end + _number(_SET_ELEM_FLAGS, _SET_ELEM_INTERVAL_END))
     return [_add_set(table, name, fields, set_id), _add_elements(table, name, elements)]
+
+
+def add_source_set(table: str, name: str, net: Network) -> Change:
+    """Add a set for addresses that rules add with `add_to_set`. The kernel limits it to 65,535 elements."""
+    return _add_dynamic_set(table, name, _ADDRESS_TYPES[net.version], net.max_prefixlen // 8)
+
+
+def add_flow_set(table: str, name: str, net: Network, *, has_port: bool) -> Change:
+    """Like `add_source_set`, for what `load_flow` loads."""
+    address_type = _ADDRESS_TYPES[net.version]
+    key_type = (address_type << _TYPE_BITS | address_type) << _TYPE_BITS | _PROTOCOL_TYPE
+    key_bytes = 2 * net.max_prefixlen // 8 + 4
+    if has_port:
+        key_type = key_type << _TYPE_BITS | _PORT_TYPE
+        key_bytes += 4
+    return _add_dynamic_set(table, name, key_type, key_bytes)
+
+
+def _add_dynamic_set(table: str, name: str, key_type: int, key_bytes: int) -> Change:
+    fields = _number(_SET_KEY_TYPE, key_type) + _number(_SET_KEY_LEN, key_bytes) + _number(_SET_FLAGS, _SET_EVAL)
+    return _add_set(table, name, fields, _UNUSED_SET_ID)
 
 
 def _add_expiring_set(table: str, name: str, key_type: int, key_bytes: int, set_id: int, timeout_ms: int) -> Change:
@@ -596,6 +641,16 @@ def load_port(field: tuple[int, int], *, after: Network) -> bytes:
     return _load(_TRANSPORT_HEADER, field, _choose_register(after, is_second=True))
 
 
+def load_flow(net: Network, *, has_port: bool) -> bytes:
+    """ip saddr . ip daddr . meta l4proto . th dport, with or without the last"""
+    words = net.max_prefixlen // 32
+    flow = load_source(net) + _load(_NETWORK_HEADER, _DESTINATION[net.version], _REG32_00 + words)
+    flow += _load_meta(_META_L4PROTO, _REG32_00 + 2 * words)
+    if has_port:
+        flow += _load(_TRANSPORT_HEADER, DESTINATION_PORT, _REG32_00 + 2 * words + 1)
+    return flow
+
+
 def load_tracked_source(net: Network, direction: Direction, *, is_second: bool = False) -> bytes:
     """ct DIRECTION ip saddr"""
     register = _number(_CT_DREG, _choose_register(net, is_second=is_second))
@@ -622,6 +677,26 @@ def update_set(name: str) -> bytes:
     return _expression("dynset", encode_text(_DYNSET_SET_NAME, name), *operands)
 
 
+def add_to_set(name: str, state: bytes = b"") -> bytes:
+    """add @NAME { what was loaded STATE }, where `state` is `count_packets` or `limit_packets`. The rule stops if the
+    set is full, or the element's limit is used up."""
+    operands = [_number(_DYNSET_OP, _DYNSET_OP_ADD), _number(_DYNSET_SREG_KEY, _REG_1)]
+    if state:
+        operands.append(nested(_DYNSET_EXPR, attributes(state)[_LIST_ELEM]))
+    return _expression("dynset", encode_text(_DYNSET_SET_NAME, name), *operands)
+
+
+def count_packets() -> bytes:
+    """counter"""
+    return _expression("counter")
+
+
+def limit_packets(count: int) -> bytes:
+    """limit rate 1/hour burst COUNT packets"""
+    rate = attribute(_LIMIT_RATE, (1).to_bytes(8)), attribute(_LIMIT_UNIT, (3600).to_bytes(8))
+    return _expression("limit", *rate, _number(_LIMIT_BURST, count))
+
+
 def set_label(label: bytes) -> bytes:
     """ct label set LABEL"""
     load = _expression("immediate", _number(_IMMEDIATE_DREG, _REG_1), _data(_IMMEDIATE_DATA, label))
@@ -645,7 +720,7 @@ def leave_chain() -> bytes:
 
 
 def count_and_drop() -> bytes:
-    return _expression("counter") + _decide(_DROP)
+    return count_packets() + _decide(_DROP)
 
 
 def jump(chain: str) -> bytes:
@@ -665,8 +740,8 @@ def _match_meta(key: int, value: bytes, comparison: Comparison = Comparison.EQUA
     return _load_meta(key) + compare(value, comparison)
 
 
-def _load_meta(key: int) -> bytes:
-    return _expression("meta", _number(_META_DREG, _REG_1), _number(_META_KEY, key))
+def _load_meta(key: int, register: int = _REG_1) -> bytes:
+    return _expression("meta", _number(_META_DREG, register), _number(_META_KEY, key))
 
 
 def _load(header: int, field: tuple[int, int], register: int = _REG_1) -> bytes:

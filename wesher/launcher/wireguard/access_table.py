@@ -293,14 +293,14 @@ def _list_reply_rules(pinned: Pinned) -> Iterator[bytes]:
     """Yield the rules that accept a tunnel's replies and ICMP errors, from anybody."""
     yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()  # other chains filter these packets
 
-    # Label the flows that start in a tunnel, so that `_match_reply` never matches them. Without the label, a hostile
+    # Label the flows that start in a tunnel, so that `match_reply` never matches them. Without the label, a hostile
     # peer and our own compromised agent could reach our SSH port together:
     # 1. The peer has address A, and we have B. The peer sends from A:22 to B's gossip port, as any node may.
     # 2. Our agent swaps the addresses, so that we have A, and the peer has B.
     # 3. The peer sends from B's gossip port to A:22. The kernel takes that for a reply to step 1, and lets it in.
     yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
 
-    yield _match_reply() + nft.accept()
+    yield match_reply() + nft.accept()
     for conditions in _list_icmp_errors(pinned):
         yield conditions + nft.accept()
 
@@ -329,8 +329,7 @@ def _list_admission_rules(
     overlay = pinned.overlay_net
     is_served_here = nft.match_local_route(leg.server_route)  # the slowest condition, so it comes last
 
-    is_ping = nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, leg.ping_types[overlay.version])
-    yield is_ping + is_served_here + nft.accept()
+    yield match_ping(overlay, leg) + is_served_here + nft.accept()
 
     # Guests get what the access rules grant them. Everything else from their networks is dropped.
     for_guests: list[bytes] = []
@@ -341,7 +340,7 @@ def _list_admission_rules(
         yield nft.match_family(net) + leg.load_client(net) + nft.compare_network(net) + nft.count_and_drop()
 
     # Every node may reach wesher's own ports. Anything more takes an access rule.
-    for conditions in _list_own_ports(leg, pinned, cluster_port):
+    for conditions in list_own_ports(cluster_port, pinned.wireguard_port, leg):
         yield conditions + is_served_here + nft.accept()
     for_nodes: list[bytes] = []
     for set_name, target in admissions.node_openings:
@@ -365,7 +364,7 @@ def _split_up(rules: Sequence[bytes], parts: list[Chain]) -> Iterator[bytes]:
         yield nft.jump(name)
 
 
-def _match_reply() -> bytes:
+def match_reply() -> bytes:
     """Return the conditions for a reply in a flow that this side is known to have started."""
     is_reply = nft.match_state(State.ESTABLISHED) + nft.match_direction(Direction.REPLY)
     return is_reply + nft.match_without_label(_MAYBE_INBOUND)
@@ -407,13 +406,17 @@ def _list_icmp_errors(pinned: Pinned) -> Iterator[bytes]:
             yield is_related + nft.match_icmp(subnet) + is_in_subnet
 
 
-def _list_own_ports(leg: _Leg, pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
+def match_ping(overlay: Network, leg: _Leg = _REQUESTS) -> bytes:
+    return nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, leg.ping_types[overlay.version])
+
+
+def list_own_ports(cluster_port: int, wireguard_port: int, leg: _Leg = _REQUESTS) -> Iterator[bytes]:
     """Yield the conditions for the flows that any node may start."""
     is_tcp = nft.match_protocol(socket.IPPROTO_TCP)
     is_udp = nft.match_protocol(socket.IPPROTO_UDP)
     yield is_tcp + nft.match_field(leg.server_port, cluster_port)
     yield is_udp + nft.match_field(leg.server_port, cluster_port)
-    yield is_udp + nft.match_field(leg.server_port, pinned.wireguard_port)
+    yield is_udp + nft.match_field(leg.server_port, wireguard_port)
     # Other nodes test their tunnel with an empty datagram, and reset it unless the kernel answers (tunnel_silence.py).
     is_empty = nft.match_field(nft.UDP_LENGTH, _UDP_HEADER_BYTES)
     yield is_udp + nft.match_field(leg.server_port, DISCARD_PORT) + is_empty
@@ -467,7 +470,7 @@ def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:
 
     # Accept a reply, unless its source is routed through a tunnel, in which case it should have arrived there.
     is_from_outside = nft.match_route_through(RouteKey.SOURCE, pinned.interface, Comparison.NOT_EQUAL)
-    yield _match_reply() + is_from_outside + nft.accept()
+    yield match_reply() + is_from_outside + nft.accept()
 
     # Accept packets from trusted interfaces (trusted_links.py), which are known by their group or by the prefix of
     # their name. A lookalike has such a prefix without being trusted, so its packets are dropped first.
