@@ -3,6 +3,7 @@
 plan.json   what the latest run was asked to forward, which the watcher maintains
 ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
 names       see gateway/names/service.py
+roster      see gateway/roster.py
 verdicts    see ipc/verdicts.py
 
 The watcher's service isn't root, but writes here through root's group, so trust no name in the directory, and check

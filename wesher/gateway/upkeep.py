@@ -9,14 +9,19 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from privhelper.addressing import Network
+from wesher.common.config.options import GUESTS_FILE
+from wesher.common.host.files import read_text
 from wesher.common.host.programs import run_program
 from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S, VERDICTS_FILE, format_verdicts
 from wesher.common.output import messages
+from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wording.faults import Fault
 from wesher.gateway import state
+from wesher.gateway.guests import read_claim
 from wesher.gateway.health import judge, list_subnets, read_plan_exits
 from wesher.gateway.names import service as names
+from wesher.gateway.roster import ROSTER_FILE, write_roster
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import Tables, apply_forwarding, has_tables
 
@@ -38,6 +43,7 @@ def apply(plan: Forwarding) -> Outcome:
     with state.locked():
         state.write_plan(plan)
         names.write_clients(plan)
+        write_roster(plan)
         with recording_verdicts(plan) as verdicts:
             exits = read_plan_exits(plan)
             is_left_on_for_others = apply_forwarding(plan, exits, Tables())
@@ -47,11 +53,15 @@ def apply(plan: Forwarding) -> Outcome:
 
 
 def warn_and_start_services(outcome: Outcome) -> None:
-    """Finish a single run: print its warnings, leave the plan to the watcher, and start the guests' name server."""
+    """Finish a single run: print its warnings, leave the plan to the watcher, and start the guests' services."""
     for warning in outcome.warnings:
         messages.warn(warning)
     if has_systemd() and os.path.exists(state.PLAN_FILE):  # this fails harmlessly if wesher's units aren't installed
         run_program("systemctl", "start", "--no-block", "wesher-gateway-watch.service")
+        if os.path.exists(ROSTER_FILE):  # a node without access rules may have just got its first guest
+            claim = read_claim(read_text(GUESTS_FILE))
+            recorder = Instance.of_unit(claim.unit if claim else "wesher").get_unit("connections")
+            run_program("systemctl", "start", "--no-block", recorder)
     names.start_if_needed()
 
 

@@ -98,11 +98,12 @@ def start(
     return pid, socket.socket(fileno=connection)
 
 
-def start_detached(interface: str, user: Credentials, port: int, sandbox_mode: str) -> None:
-    """Start a wireguard-go that can bind `port`, and runs until its link is deleted. Raises LaunchError."""
+def start_detached(interface: str, user: Credentials, client: Credentials, port: int, sandbox_mode: str) -> None:
+    """Start a wireguard-go that can bind `port`, and runs until its link is deleted. Besides root, the user `client`
+    may use its socket. Raises LaunchError."""
     program = find_program()
     tun = _create_tun(interface, _choose_tun_flags(program))
-    listener, connection = _open_uapi(interface, user)
+    listener, connection = _open_uapi(interface, client, is_world_readable=client != user)
     os.close(connection)
     capabilities = (NET_BIND_SERVICE,) if port < read_lowest_unprivileged_port() else ()
 
