@@ -6,7 +6,8 @@ for program in /usr/local/sbin/wesher /usr/local/bin/wesher /usr/sbin/wesher /us
   echo "wesher: warning: the state, keys, settings and users were kept because $program still uses them" >&2
   exit 0
 done
-rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
+rm -rf /var/lib/wesher /var/lib/wesher-priv /var/lib/wesher.connections \
+  /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
   /etc/default/wesher.before-set /etc/default/wesher.identity /etc/default/wesher.retired-guests \
   /etc/default/wesher.rejected-* \
   /etc/wireguard/wesher-guests.conf /etc/wireguard/wesher-guests.exit-filter \

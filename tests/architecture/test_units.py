@@ -21,6 +21,7 @@ MAX_EXPOSURE = {
     "wesher-privhelper": 1.6,
     "wesher-443": 1.7,
     "wesher-block": 1.5,
+    "wesher-connections": 1.6,
     "wesher-egress": 2.0,
     "wesher-hosts": 2.2,
     "wesher-mounts": 1.5,

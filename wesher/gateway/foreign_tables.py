@@ -53,7 +53,7 @@ _LEGACY_ATTEMPTS: Final = 5
 _MAX_LISTING_CPU_S: Final = 2
 """nft starts over whenever anything changes while it reads, so a busy firewall can keep it from ever finishing."""
 
-_OWN_TABLES: Final = (f"{TABLE}\0".encode(), b"wesher-egress/", b"wesher-guard")
+_OWN_TABLES: Final = (f"{TABLE}\0".encode(), b"wesher-egress/", b"wesher-guard", b"wesher-connections/")
 
 _LISTED_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
 _BASE_CHAIN: Final = re.compile(

@@ -50,6 +50,8 @@ _SYSCTL_GROUPS: Final = 1 << 23 | 1 << 24  # RTNLGRP_IPV4_NETCONF, RTNLGRP_IPV6_
 _HARMLESS: Final = (NFTABLES | 12, NFTABLES | 14, NFTABLES | 15)
 """A set has gained or lost elements, which foreign_rules.py doesn't look at, or a transaction is complete."""
 
+_RECORDERS_TABLE: Final = b"wesher-connections/"  # it changes every few seconds, and drops nothing
+
 
 class _Changed(Flag):
     NOTHING = 0
@@ -250,6 +252,6 @@ def _classify_firewall_changes(datagrams: Sequence[bytes] | None) -> _Changed:
 
     for datagram in datagrams:
         for message in netlink.messages(datagram):
-            if message.kind not in _HARMLESS:
+            if message.kind not in _HARMLESS and _RECORDERS_TABLE not in message.body:
                 return _Changed.FIREWALL
     return _Changed.NOTHING

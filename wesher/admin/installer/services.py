@@ -40,6 +40,7 @@ _OTHERS: Final = (
     "wesher-rules*",
     "wesher-gateway*",
     "wesher-names*",
+    "wesher-connections*",
     "wg-quick@wesher-guests.*",
 )
 
@@ -187,8 +188,8 @@ def stop_everything() -> None:
         _stop_active(*_OTHERS)  # `wesher gateway` starts its watcher again if it has to leave a table
         run_program("systemctl", "reset-failed", *_HELPERS, *_OTHERS)
 
-    for directory in Path("/var/lib").glob("wesher-priv*"):
-        with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key
+    for directory in (*Path("/var/lib").glob("wesher-priv*"), *Path("/var/lib").glob("wesher.connections*")):
+        with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key or a record
             directory.rmdir()
 
 

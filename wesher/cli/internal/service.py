@@ -112,6 +112,15 @@ def keep(unit: str) -> None:
 
 @service.command()
 @click.argument("unit")
+def record(unit: str) -> None:
+    """Record who connects to the node of UNIT."""
+    from wesher.recorder.service import run_recorder  # noqa: PLC0415
+
+    run_recorder(unit)
+
+
+@service.command()
+@click.argument("unit")
 def guard(unit: str) -> None:
     """Undo the change to UNIT if `wesher set` exits too early."""
     file = SettingsFile.of_service(unit)

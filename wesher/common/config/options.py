@@ -376,6 +376,14 @@ def parse_seconds(text: str) -> float:
     return float(int(number) * unit_s)
 
 
+def parse_retention(text: str) -> float:
+    """Like `parse_seconds`, for at least a day, so that `30` isn't taken for half a minute. Raises ValueError."""
+    seconds = parse_seconds(text)
+    if seconds < 86400:
+        raise ValueError(f"'{text}' is less than a day; use a number of days, such as 90d")
+    return seconds
+
+
 def parse_directory(text: str) -> str:
     """Return an absolute path without a trailing slash."""
     return parse_path(text).rstrip("/") or "/"
@@ -815,6 +823,8 @@ AGENT_OPTIONS: Final = (
     Option("forget-after", "TIME", "72h", parse_seconds, OptionGroup.TIMING,
         "How long to keep looking for a missing node before forgetting it, in seconds or as a duration such as 3d. A "
         "node that is alone forgets nobody."),
+    Option("keep-connections", "TIME", "30d", parse_retention, OptionGroup.OWNER,
+        "How long a node with access rules or guests keeps its record of who connected, such as 90d."),
     Option("metrics", "ADDR:PORT", "", parse_metrics_endpoint, OptionGroup.PROCESSES,
         "Serve Prometheus metrics on this address and TCP port, without encryption or authentication. With "
         "overlay:17946, only this host and other nodes can reach them."),

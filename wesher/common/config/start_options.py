@@ -69,6 +69,7 @@ class StartOptions:
     meta_format: str
     retain_failed: float
     forget_after: float
+    keep_connections: float
     metrics: MetricsEndpoint | None = None
     helper_socket: str | None = None
     state_dir: str

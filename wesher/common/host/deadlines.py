@@ -1,4 +1,4 @@
-"""The value of --expires, as people write it: a duration, a day, or a day and a time."""
+"""The values of --expires and --since, as people write them: a duration, a day, or a day and a time."""
 
 from __future__ import annotations
 
@@ -70,3 +70,21 @@ def describe_deadline(deadline: int, zone: tzinfo | None = None) -> str:
     """Return words such as `Friday, 2027-01-08 17:00:00 CET`, in the `zone` or else in this computer's."""
     moment = datetime.fromtimestamp(deadline, UTC).astimezone(zone)
     return f"{_WEEKDAYS[moment.weekday()].title()}, {moment:%Y-%m-%d %H:%M:%S %Z}"
+
+
+def parse_start(text: str, now: float, zone: tzinfo | None = None) -> int:
+    """Return the time that a value of --since stands for, in seconds since 1970: so long ago, or that day or moment in
+    the `zone`. Raises ValueError unless it is in the past."""
+    words = " ".join(text.split())
+    if duration := _DURATION.fullmatch(words.lower()):
+        return max(0, int(now) - int(duration["number"]) * _SECONDS_BY_UNIT[duration["unit"][0]])
+
+    try:
+        moment = datetime.fromisoformat(words.upper())
+        start = int(moment.replace(tzinfo=moment.tzinfo or zone).timestamp())
+    except (ValueError, OverflowError):
+        forms = "use a duration such as 12h, 7d or 2w, a day such as 2027-01-15, or '2027-01-15 17:00'"
+        raise ValueError(f"{text!r} is not a duration or a date; {forms}") from None
+    if start > now:
+        raise ValueError(f"{text!r} is in the future; it is now {describe_deadline(int(now), zone)}")
+    return max(0, start)

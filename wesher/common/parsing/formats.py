@@ -55,6 +55,8 @@ class StoredFile(Enum):
     IDENTITY_CHANGE = "wesher.identity", 1
     GUESTS = "wesher-guests.conf", 1
     EXIT_FILTER = "wesher-guests.exit-filter", 1
+    CONNECTIONS = "DAY.log", 1
+    CONNECTIONS_STATE = "coverage.json", 1
 
     # On a node, and never refused.
     SETTINGS = "wesher", 1  # and its copies, wesher.last-good and wesher.before-set

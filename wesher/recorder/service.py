@@ -1,0 +1,258 @@
+"""The recorder's loop, and how it accounts for the time in which it didn't run.
+
+systemd starts the recorder before the tunnels, stops it after them, and restarts it whenever the agent restarts. So it
+reads its settings only once; only the access rules and the guests can change while it runs. The time between two runs
+is a gap, unless the last one has ended in good order, and either:
+
+- the kernel has gone on counting, because systemd has kept our table's socket, and nobody has taken its counts, or
+- there were no tunnels in between. There were none at the end, there are none now, and no helper has started since.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Final
+
+from privhelper.netlink import Netlink, connect
+from privhelper.rtnetlink import read_addresses
+from privhelper.service_manager import ServiceManager
+from wesher.admin.connections import files
+from wesher.admin.connections.files import State
+from wesher.admin.connections.identities import digest_rule, read_identities, read_own_guests
+from wesher.admin.guests.link import GuestTunnel, read_tunnels
+from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.config.settings import Settings
+from wesher.common.connections.entries import MAX_CLOCK_ERROR_S, Gap
+from wesher.common.host import clock
+from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.output import messages
+from wesher.common.output.messages import UserError
+from wesher.common.service.instance import Instance
+from wesher.common.service.running_helper import find_helper_of_service
+from wesher.gateway.roster import ROSTER_FILE, Roster
+from wesher.launcher.sockets import store_socket, take_listen_fds
+from wesher.recorder.counters import Counters, Scope
+from wesher.recorder.ledger import AnyEntry, Ledger
+from wesher.recorder.reading import list_connections, list_visits
+
+READING_INTERVAL_S: Final = 10
+"""This is how exact the times are, and how much a power cut can lose."""
+
+_HOUR_S: Final = 3600
+_FD_NAME: Final = "counters"
+
+
+def run_recorder(unit: str) -> None:
+    """Keep the record for the agent's `unit` until SIGTERM, with the settings in the environment. Raises UserError."""
+    instance = Instance.of_unit(unit)
+    manager = ServiceManager(os.environ)
+    stop_signals, wakeup = socket.socketpair()
+    wakeup.settimeout(0)
+    signal.set_wakeup_fd(wakeup.fileno())
+    signal.signal(signal.SIGTERM, lambda *_: None)
+
+    try:
+        settings = Settings(os.environ)
+        directory = files.locate_record(instance)
+
+        stored = dict(take_listen_fds(os.environ, os.getpid()))
+        if _FD_NAME in stored:
+            owner = socket.socket(fileno=stored[_FD_NAME])
+        else:
+            owner = connect(NETLINK_NETFILTER)
+            store_socket(manager, owner, _FD_NAME)  # without that, each restart leaves a gap
+        counters = Counters(owner, instance.get_unit())
+        if not settings.allow:
+            with suppress(OSError):  # a kernel without nftables
+                counters.remove()
+
+        # Without rules or guests, an earlier record still has to expire.
+        while not settings.allow and not os.path.exists(ROSTER_FILE):
+            manager.ready("nothing to record")
+            ledger = Ledger(directory, files.read_state(directory) or State(since=0, until=0), _log)
+            has_days_left = ledger.expire(clock.wall() - settings.parse("keep-connections"))
+            if not has_days_left or select.select([stop_signals], [], [], READING_INTERVAL_S)[0]:
+                return
+
+        recorder = Recorder(instance, settings, counters, directory)
+        listener = socket.socket(socket.AF_UNIX)
+        with suppress(FileNotFoundError):
+            os.unlink(files.locate_socket(instance))
+        listener.bind(files.locate_socket(instance))
+        listener.listen()
+    except (OSError, ValueError) as error:
+        raise UserError(f"cannot start recording connections: {error}") from None
+    manager.ready("recording")
+
+    while True:
+        readable, _, _ = select.select([stop_signals, listener], [], [], READING_INTERVAL_S)
+        if stop_signals in readable:
+            recorder.stop()
+            return
+
+        recorder.collect()
+        if listener in readable:  # a search is waiting
+            with suppress(OSError), listener.accept()[0] as client:
+                if recorder.save():
+                    client.send(b"\n")
+
+
+class Recorder:
+    """Takes readings, and passes them to the ledger. The constructor takes the first, and raises OSError or ValueError
+    if the record's state or the helper's names can't be read."""
+
+    def __init__(self, instance: Instance, settings: Settings, counters: Counters, directory: str) -> None:
+        self._instance = instance
+        self._settings = settings
+        self._counters = counters
+        self._identities = read_identities(settings, Roster())
+        self._tunnels: Mapping[str, GuestTunnel] = {}
+        self._warnings: set[str] = set()
+
+        now = int(clock.wall())
+        self._read_at = now
+        self._booted_at = clock.wall() - clock.uptime()
+        self._hour_ends_at = clock.uptime() + _HOUR_S
+
+        earlier = files.read_state(directory)
+        mark = self._read_mark()
+        if earlier is not None and mark is not None:
+            self._read_at = min(earlier.until, now)
+
+        self._ledger = Ledger(directory, earlier or State(since=now, until=now), _log)
+        if earlier is not None and (reason := self._explain_absence(earlier, mark)):
+            self._ledger.add([Gap(reason=reason)], *sorted((earlier.until, now)))
+        self.collect()
+        self.save()
+        self._ledger.expire(now - settings.parse("keep-connections"))
+
+    def _explain_absence(self, earlier: State, mark: str | None) -> str:
+        """Return why the time since the last run is a gap, or "" if it isn't."""
+        if earlier.until > clock.wall() + MAX_CLOCK_ERROR_S:
+            return "clock"
+        if earlier.is_running:
+            return "interrupted"
+        is_counting = mark is not None and mark == earlier.counters_mark
+        had_no_tunnels = earlier.helper_stamp is not None and earlier.helper_stamp == self._read_stamp_if_offline()
+        return "" if is_counting or had_no_tunnels else "stopped"
+
+    def collect(self) -> None:
+        """Record what has happened since the last reading. A part that fails only leaves a gap."""
+        entries: list[AnyEntry] = []
+        before = self._identities
+        roster = before.roster
+        try:
+            roster = read_own_guests(self._settings)
+            if roster is not None and roster.guests:
+                tunnels = read_tunnels()
+                entries += list_visits(self._tunnels, tunnels, roster)
+                self._tunnels = tunnels
+        except (OSError, UserError, ValueError) as error:
+            self._warn_once(f"cannot read the guests' tunnels: {error}")
+            entries.append(Gap(reason="guests"))
+
+        try:
+            self._identities = read_identities(self._settings, roster)
+        except OSError as error:  # entries then only have addresses, because the earlier names may be wrong by now
+            self._warn_once(f"cannot read the nodes' names: {error}")
+            self._identities = replace(before, nodes={}, roster=roster)
+
+        if not self._settings.allow:
+            entries.append(Gap(reason="unfiltered"))
+        else:
+            try:
+                entries += list_connections(
+                    self._counters.read(_choose_scope(self._settings, roster)), before, self._identities
+                )
+            except OSError as error:
+                self._warn_once(f"the kernel cannot count connections: {error.strerror}; the access rules still apply")
+                entries.append(Gap(reason="kernel"))
+
+        helper = find_helper_of_service(self._instance.get_unit("privhelper"))
+        if helper is not None and helper.settings["interface"] != self._settings.get_text("interface"):
+            entries.append(Gap(reason="stopped"))  # we are watching the wrong interface
+
+        now = int(clock.wall())
+        booted_at = clock.wall() - clock.uptime()
+        if abs(booted_at - self._booted_at) > MAX_CLOCK_ERROR_S:
+            entries.append(Gap(reason="clock"))
+        self._booted_at = booted_at
+
+        self._ledger.add(entries, *sorted((self._read_at, now)))
+        self._read_at = now
+        with suppress(OSError):
+            self._counters.discard()
+
+        if self._identities.policy is not before.policy:
+            self.save()  # to note since when each rule has been in force
+        if clock.uptime() >= self._hour_ends_at:
+            self._hour_ends_at = clock.uptime() + _HOUR_S
+            self._ledger.end_hour(now)
+            self._ledger.expire(now - self._settings.parse("keep-connections"))
+
+    def save(self) -> bool:
+        """Write everything up to the last reading, and return whether that has worked."""
+        return self._ledger.save(self._make_state())
+
+    def _make_state(self) -> State:
+        """Return the state as of the last reading. A clock that was wrong leaves no time in the future there."""
+        until = self._read_at
+        earlier = self._ledger.state
+        in_force_since = {digest: min(since, until) for digest, since in earlier.rules}
+        digests = map(digest_rule, self._identities.policy.grants)
+        rules = tuple((digest, in_force_since.get(digest, until)) for digest in digests)
+        return State(since=min(earlier.since, until), until=until, rules=rules)
+
+    def stop(self) -> None:
+        """Take the last reading, and note that the record has ended in good order."""
+        helper_stamp = self._read_stamp_if_offline()  # first, so that nothing can arrive after the reading
+        self.collect()
+        state = self._make_state()
+        self._ledger.save(replace(state, is_running=False, counters_mark=self._read_mark(), helper_stamp=helper_stamp))
+
+    def _read_mark(self) -> str | None:
+        with suppress(OSError):  # `collect` reports that
+            return self._counters.read_mark() or None
+        return None
+
+    def _read_stamp_if_offline(self) -> int | None:
+        """Return a number that changes whenever a helper starts, or None if there may be tunnels now.
+
+        Every helper with an owner reserves room in its file of blocked addresses, even one of an older release that
+        runs without a recorder. That changes the file's ctime.
+        """
+        interface = self._settings.get_text("interface")
+        with suppress(OSError), closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+            links = {index for index, name in socket.if_nameindex() if name in (interface, GUESTS_INTERFACE)}
+            addresses = [address for address in read_addresses(routing) if not address.local.is_link_local]
+            if not any(address.index in links for address in addresses):
+                return os.stat(f"{self._settings.get_text('key-dir')}/{interface}.blocked").st_ctime_ns
+        return None
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            messages.warn(text)
+
+
+def _log(line: str) -> None:
+    print(line, flush=True)
+
+
+def _choose_scope(settings: Settings, roster: Roster | None) -> Scope:
+    scope = Scope(
+        interface=settings.get_text("interface"),
+        net=settings.parse("overlay-net"),
+        cluster_port=settings.parse("cluster-port"),
+        wireguard_port=settings.parse("wireguard-port"),
+    )
+    if roster is None:
+        return scope._replace(counts_guests=False)
+    # Even without guests, because the first may connect before we notice it.
+    return scope._replace(subnets=[*settings.list_subnets("routes"), *roster.lans], name_server=roster.name_server)
