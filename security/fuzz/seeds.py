@@ -93,6 +93,7 @@ def main() -> None:
         ("invitation", text_seeds.list_tokens()),
         ("json_messages", text_seeds.list_json_messages()),
         ("guests_file", text_seeds.list_guests_files()),
+        ("connections", text_seeds.list_connections()),
         ("small_texts", text_seeds.list_small_texts()),
         ("stored_records", text_seeds.list_stored_records()),
     ):

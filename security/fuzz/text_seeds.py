@@ -101,6 +101,11 @@ def list_stored_records() -> Iterator[bytes]:
             yield sample.read_bytes()
 
 
+def list_connections() -> Iterator[bytes]:
+    yield from (path.read_bytes() for path in _GOLDEN.parent.glob("stored/*/*.log"))
+    yield from (b"[fd00::1]:53/udp", b"7d", b"2027-01-05 17:00+01:00")
+
+
 def list_small_texts() -> Iterator[bytes]:
     yield f"{OWNER} anna".encode("utf-16")
     for text in (

@@ -33,10 +33,12 @@ from wesher.agent.mesh.peer_selection import make_refusal
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
 from wesher.cli.setup import guest
-from wesher.cli.troubleshooting import check, status, why
+from wesher.cli.troubleshooting import check, connections, status, why
 from wesher.common.config.options import HELPER_OPTIONS, LOG_OPTIONS
+from wesher.common.connections.entries import Connection, Excerpt, Gap, Visit
 from wesher.common.findings import CHECK_LEVELS, STEP_STATES, Finding, problem, warning
 from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import Name
 from wesher.gateway.guests import Guest
 from wesher.owner.main import cli as owner_cli
 from wesher.version import VERSION
@@ -159,6 +161,18 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
 
     host = {"admin.diagnosis.checkup.check_health": Checkup([problem(_TEXT)], [warning(_TEXT)])}
     yield "status --check", _run(status.status, host, check=True, watch=False, daemon=MagicMock())
+
+    address = ip_address("10.0.0.1")
+    source: dict[str, Any] = {"source": Name(_TEXT), "address": address}
+    excerpt = Excerpt(
+        connections=(
+            Connection(**source, kind="node", destination=address, protocol=6, port=22, is_admitted=True, rule="*"),
+        ),
+        visits=(Visit(**source, endpoint=address),),
+        gaps=(Gap(**source, reason="overflow"),),
+    )
+    record = {"cli.troubleshooting.connections.search": excerpt}
+    yield "connections", _run(connections.connections, record, source="", target="", since="1h", unit="wesher")
 
     guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),), expires_at=1 << 31)]
     link = {

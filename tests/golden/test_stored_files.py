@@ -20,12 +20,14 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
+from wesher.admin.connections import files as record_files
 from wesher.admin.guests.retired import add_retired, read_guest_record
 from wesher.admin.installer import layout
 from wesher.admin.installer.supervisor import Trial
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import IdentityRecord
 from wesher.common.admission.encoding import encode_key
+from wesher.common.connections.wording import to_public_json
 from wesher.common.host.users import Credentials
 from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.parser import parse_mesh_file
@@ -45,6 +47,7 @@ from wesher.owner.remote.passwords import Passwords
 
 STORED = Path(__file__).with_name("stored")
 FIRST, SECOND = "452a00d8", "d077ac9e"
+WITH_RECORD = "connections"
 
 NET = ip_network("10.70.0.0/16")
 MESH_FILE = "/root/mesh.toml"
@@ -55,6 +58,8 @@ RELEASES_BY_VERSION = dict.fromkeys(StoredFile, (FIRST,)) | {
     StoredFile.RETIRED_GUESTS: (FIRST, SECOND),
     StoredFile.GUEST_KEY_COPY: (SECOND,),
     StoredFile.EXIT_FILTER: ("16b879d5",),
+    StoredFile.CONNECTIONS: (WITH_RECORD,),
+    StoredFile.CONNECTIONS_STATE: (WITH_RECORD,),
 }
 """For each kind of file, the release that has the sample of version 1, that of version 2, and so on."""
 
@@ -102,6 +107,7 @@ def edit_json(path: Path, *members: str, **additions: object) -> Any:
 @pytest.mark.parametrize("kind", StoredFile, ids=lambda kind: kind.name)
 def test_each_version_of_each_file_has_a_sample(kind: StoredFile) -> None:
     pattern = kind.file_name.replace("KEY", "owner").replace("INTERFACE", "wgoverlay").replace(".ID", ".*")
+    pattern = pattern.replace("DAY", "????-??-??")
     assert len(RELEASES_BY_VERSION[kind]) == kind.version
     for release in RELEASES_BY_VERSION[kind]:
         assert list((STORED / release).glob(pattern))
@@ -198,6 +204,23 @@ def test_the_exit_filter_is_written_back_as_it_was() -> None:
     address = IPv4Address("45.33.104.10")
     assert [port for port in (22, 80, 443) if exit_filter.is_open("bob-phone", address, port)] == [80, 443]
     assert format_exit_filter(exit_filter) == text
+
+
+@pytest.mark.parametrize("release", [WITH_RECORD])
+def test_the_record_of_connections_has_its_entries_and_is_written_back_as_it_was(files: Path) -> None:
+    entries = [to_public_json(entry) for entry in record_files.read_entries(str(files), since=0)]
+    assert [(entry["type"], entry["source"], entry.get("count"), entry.get("rule")) for entry in entries] == [
+        ("connection", "web1", 3, "web*:5432"),
+        ("visit", "bob-phone", None, None),
+        ("connection", "bob-phone", 1, None),
+        ("gap", None, None, None),
+    ]
+
+    before = (files / "coverage.json").read_text()
+    state = record_files.read_state(str(files))
+    assert state is not None
+    record_files.write_state(str(files), state)
+    assert (files / "coverage.json").read_text() == before
 
 
 def test_the_settings_have_no_mistake(files: Path) -> None:
@@ -343,6 +366,16 @@ def test_a_later_record_of_guests_is_called_that_and_still_takes_revocations(fil
     assert LATER in record.problem
     assert len(record.retired.keys) == 2
     assert line in (files / "wesher.retired-guests").read_text()
+
+
+@pytest.mark.parametrize("release", [WITH_RECORD])
+def test_a_later_record_of_connections_is_called_that(files: Path) -> None:
+    edit_json(files / "coverage.json", format=2)
+    (files / "2200-01-01.log").write_text("# wesher format 2\n")
+    with pytest.raises(LaterFormat):
+        record_files.read_state(str(files))
+    with pytest.raises(LaterFormat):
+        list(record_files.read_entries(str(files), since=0))
 
 
 @after_a_rollback

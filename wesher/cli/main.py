@@ -69,6 +69,8 @@ _SECTIONS: Final = {
         "why": _Entry("troubleshooting.why", "Explain why this node cannot reach another."),
         "graph": _Entry("troubleshooting.graph.command", "Show which nodes can see each other."),
         "events": _Entry("troubleshooting.events", "Follow what happens in the mesh."),
+        "connections": _Entry("troubleshooting.connections", "Show who has connected to this node, or was refused."),
+        "whois": _Entry("troubleshooting.connections", "Name the node or guest that has an address."),
         "check": _Entry("troubleshooting.check", "Check whether the daemon can start on this host."),
     },
     "Remove a node": {

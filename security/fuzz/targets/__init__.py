@@ -9,6 +9,7 @@ TARGETS: Final = {
         *("helper_protocol", "helper_session", "hosts", "uapi", "relay", "traversal", "carrier", "dns_query"),
         *("dns_response", "mesh_file", "settings_file", "invitation", "json_messages", "guests_file", "small_texts"),
         "stored_records",
+        "connections",
     )
 }
 """The modules by name. They are not imported yet, because atheris instruments a module during its import."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from wesher.admin.connections import search
 from wesher.admin.control.statements import send_statements
 from wesher.admin.diagnosis.checkup import check_health
 from wesher.admin.rpc import diagnosis, identity, joining, settings
@@ -28,6 +29,7 @@ from wesher.admin.settings.planning import (
     CutsConnections,
     get_daemon,
 )
+from wesher.common.connections.entries import GetRuleUses, SearchRecord
 from wesher.common.host.reader import enable, keep_root
 from wesher.common.host.root_calls import FOR_CHECKUP, FOR_DEVICES, FOR_DIAGNOSIS, RootCall
 from wesher.common.output.messages import NeedsForce, NotPossibleInContainer, UserError
@@ -115,6 +117,8 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     ExamineDevice: _Handler(diagnosis.examine_device, root_calls=FOR_DEVICES),
     ExamineFirewall: _Handler(diagnosis.examine_firewall),
     ExamineService: _Handler(diagnosis.examine_service, root_calls=FOR_DIAGNOSIS),
+    SearchRecord: _Handler(search.search_for_owner),
+    GetRuleUses: _Handler(search.list_rule_uses),
     Deliver: _Handler(_deliver),
     protocol.Invite: _Handler(joining.invite),
     protocol.Join: _Handler(joining.join, needs_root=True),

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import click
 
+from wesher.admin.connections.search import describe_recent_refusal
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
@@ -42,6 +43,7 @@ def why(*, node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     status is 4 if a step is broken.
     """
     enable(*FOR_DEVICES, RootCall.LIST_GUESTS, RootCall.READ_INGRESS)
+    refusals = describe_recent_refusal(daemon.interface, node.partition(":")[0])  # before root is dropped
     examination = examine_path(daemon, node, other)
     cause = find_cause(examination.steps)
 
@@ -49,7 +51,7 @@ def why(*, node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
         _print_as_json(examination.steps, cause)
     else:
         show_text(render(examination.steps, format_steps))
-        show("\n".join(["", _conclude(examination, cause), *examination.notes]))
+        show("\n".join(["", _conclude(examination, cause), *examination.notes, *refusals]))
 
     if cause is not None:
         sys.exit(ProblemFound.exit_status)

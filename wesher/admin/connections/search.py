@@ -1,0 +1,223 @@
+"""Answer questions from this node's record. Whatever period the record doesn't vouch for is a gap in the answer."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.admin.connections import files
+from wesher.admin.connections.identities import Identities, digest_rule, read_identities, read_own_guests
+from wesher.admin.settings.clients import list_clients, list_tracked_clients
+from wesher.common.connections.entries import (
+    MAX_CLOCK_ERROR_S,
+    MAX_SENT_ENTRIES,
+    RECENT_S,
+    Connection,
+    Entry,
+    Excerpt,
+    Gap,
+    RuleUse,
+    RuleUses,
+    SearchRecord,
+    Visit,
+    clip_rule,
+)
+from wesher.common.connections.wording import describe_refusal, format_time
+from wesher.common.host import clock
+from wesher.common.host.addresses import is_of_this_host
+from wesher.common.host.release import is_in_container
+from wesher.common.output.messages import CommandError, UserError
+from wesher.common.parsing.formats import LaterFormat
+from wesher.common.policy.grants import Grant
+from wesher.common.service.instance import Instance
+from wesher.common.service.running_helper import ConfiguredSettings, find_helper
+from wesher.common.service.systemd import has_systemd
+from wesher.common.wording.text import Name
+
+_SYNC_TIMEOUT_S: Final = 10.0
+
+
+def search(unit: str, question: SearchRecord) -> Excerpt:
+    """Return the entries that the `question` selects from the record of the service `unit`, up to this moment. Raises
+    UserError if the record can't be read."""
+    if is_in_container():
+        return Excerpt(gaps=(Gap(first=question.since, last=int(clock.wall()), reason="unmanaged"),))
+
+    instance = _find_instance(unit)
+    is_current = _ask_for_sync(instance)
+    directory = files.locate_record(instance)
+    try:
+        state = files.read_state(directory)
+        entries = list(files.read_entries(directory, question.since)) if os.path.isdir(directory) else []
+    except OSError as error:
+        raise CommandError(f"cannot read {error.filename or directory}: {error.strerror}") from None
+    except LaterFormat as error:
+        raise CommandError(str(error)) from None
+
+    now = int(clock.wall())
+    if state is not None and question.since < state.since:
+        entries.append(Gap(first=question.since, last=state.since, reason="start"))
+    if state is None or not is_current:
+        first = min(state.until, now) if state else question.since
+        entries.append(Gap(first=first, last=now, reason=_explain_silence(instance)))
+    return select(entries, question, now)
+
+
+def _explain_silence(instance: Instance) -> str:
+    """Return the reason for the gap that a recorder leaves if it doesn't answer."""
+    settings = instance.read_settings()
+    helper = find_helper(settings.get_text("interface"))
+    if not has_systemd() or (helper is not None and not helper.settings.get("service")):
+        return "unmanaged"
+    return "stopped" if helper is None or helper.settings.get("allow") else "unfiltered"
+
+
+def select(entries: Iterable[Entry], question: SearchRecord, now: int) -> Excerpt:
+    """Return those of the `entries` that the `question` selects. A gap is cut down to the period in question."""
+    selected = sorted(filter(question.selects, entries), key=lambda entry: entry.span)
+
+    gaps = []
+    for gap in selected:
+        if isinstance(gap, Gap):
+            # A clock that was once years ahead mustn't make every answer incomplete until then.
+            last = gap.first if gap.reason == "clock" and gap.last > now + MAX_CLOCK_ERROR_S else min(gap.last, now)
+            if last >= question.since:
+                gaps.append(replace(gap, first=min(max(gap.first, question.since), last), last=last))
+    return Excerpt(
+        connections=tuple(entry for entry in selected if isinstance(entry, Connection)),
+        visits=tuple(entry for entry in selected if isinstance(entry, Visit)),
+        gaps=tuple(gaps),
+    )
+
+
+def search_for_owner(unit: str, question: SearchRecord) -> Excerpt:
+    """Like `search`, but with no more entries than fit into a message. Refusals are the first to be left out."""
+    excerpt = search(unit, question)
+    if max(len(excerpt.connections), len(excerpt.visits), len(excerpt.gaps)) <= MAX_SENT_ENTRIES:
+        return excerpt
+
+    admitted_first = sorted(excerpt.connections, key=lambda entry: not entry.is_admitted)
+    return Excerpt(
+        connections=tuple(sorted(admitted_first[:MAX_SENT_ENTRIES], key=lambda entry: entry.span)),
+        visits=excerpt.visits[:MAX_SENT_ENTRIES],
+        gaps=(Gap(first=question.since, last=int(clock.wall()), reason="results"), *excerpt.gaps[:MAX_SENT_ENTRIES]),
+    )
+
+
+def list_rule_uses(unit: str, _request: object = None) -> RuleUses:
+    """Return when each access rule in force was last used. Raises UserError if the record can't be read."""
+    if is_in_container():
+        raise CommandError("a node that runs in containers keeps no record")
+
+    excerpt = search(unit, SearchRecord(since=0))
+    instance = Instance.of_unit(unit)
+    state = files.read_state(files.locate_record(instance))
+    identities = _read_identities(instance)
+
+    # A connection may be silent for weeks, and then only its socket shows that it is still open.
+    open_connections = []
+    for client in (*list_clients(), *list_tracked_clients()):
+        if not is_of_this_host(client.address):
+            kind, name = identities.identify(client.address)
+            open_connections.append(
+                Connection(
+                    source=name,
+                    kind=kind,
+                    destination=client.local,
+                    protocol=socket.IPPROTO_TCP,
+                    port=client.port,
+                    is_admitted=True,
+                )
+            )
+    return judge_rules(identities, excerpt, open_connections, dict(state.rules if state else ()), int(clock.wall()))
+
+
+def judge_rules(
+    identities: Identities,
+    excerpt: Excerpt,
+    open_connections: Sequence[Connection],
+    in_force_since: dict[str, int],
+    now: int,
+) -> RuleUses:
+    """Return the use of each rule, given the whole record. A connection uses every rule that admits it, so a rule that
+    counts as unused can be deleted without cutting anybody off."""
+    if not identities.policy.is_filtering:
+        return RuleUses(now=now)
+
+    last_used: dict[Grant, int] = {}
+    for entry in excerpt.connections:
+        if entry.is_admitted:
+            for grant in identities.list_grants(entry):
+                last_used[grant] = max(entry.last, last_used.get(grant, 0))
+    open_grants = {grant for entry in open_connections for grant in identities.list_grants(entry)}
+    end_of_gaps = max((gap.last for gap in excerpt.gaps if gap.may_hide_admissions), default=0)
+
+    uses = []
+    for grant in identities.policy.grants:
+        idle_since = max(last_used.get(grant, 0), end_of_gaps, in_force_since.get(digest_rule(grant), now))
+        text = clip_rule(str(grant))
+        uses.append(
+            RuleUse(rule=text, last_used=last_used.get(grant), is_open=grant in open_grants, idle_since=idle_since)
+        )
+    return RuleUses(now=now, uses=tuple(uses))
+
+
+def describe_recent_refusal(interface: str, name: str) -> list[str]:
+    """Return a sentence if this node has lately refused the node or guest `name`. Only root gets an answer."""
+    _, at, instance = (ConfiguredSettings(interface).recall("service") or "").partition("@")
+    with suppress(UserError):
+        question = SearchRecord(since=int(clock.wall()) - RECENT_S, sources=(Name(name),))
+        if refusal := search(f"wesher{at}{instance}", question).find_last_refusal():
+            return [f"This node {describe_refusal(refusal)}."]
+    return []
+
+
+def describe_address(unit: str, address: Address) -> str:
+    """Return a line such as `web1 (node)`. If nobody has the address now, name whoever had it last, by the record.
+    Raises UserError if there is nobody."""
+    instance = _find_instance(unit)
+    identities = _read_identities(instance)
+    kind, name = identities.identify(address)
+    if name is not None:
+        return f"{name} ({kind})"
+
+    own_name = ConfiguredSettings(instance.read_settings().get_text("interface")).recall("node-name")
+    is_in_mesh = kind == "node" or any(address in net for net in identities.policy.guest_nets)
+    if own_name and is_in_mesh and is_of_this_host(address):
+        return f"{Name(own_name)} (this node)"
+
+    excerpt = search(unit, SearchRecord(since=0, sources=(), addresses=(address,)))
+    named = [entry for entry in (*excerpt.connections, *excerpt.visits) if entry.source is not None]
+    if not named:
+        raise CommandError(f"this node knows no node or guest at {address}")
+    latest = max(named, key=lambda entry: entry.last)
+    former_kind = latest.kind if isinstance(latest, Connection) else "guest"
+    return f"{latest.source} (former {former_kind}, last seen {format_time(latest.last)})"
+
+
+def _find_instance(unit: str) -> Instance:
+    if os.geteuid() != 0:
+        raise CommandError("only root can read the record of connections; use sudo")
+    return Instance.of_unit(unit)
+
+
+def _read_identities(instance: Instance) -> Identities:
+    settings = instance.read_settings()
+    try:
+        return read_identities(settings, read_own_guests(settings))
+    except (OSError, ValueError) as error:
+        raise CommandError(f"cannot read the names of the nodes and guests: {error}") from None
+
+
+def _ask_for_sync(instance: Instance) -> bool:
+    """Have the recorder write all that it knows, and return whether it has."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(_SYNC_TIMEOUT_S)
+        connection.connect(files.locate_socket(instance))
+        return bool(connection.recv(1))
+    return False
