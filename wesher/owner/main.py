@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _NAME_OR_GROUP: Final = re.compile(r"@?[A-Za-z0-9_][A-Za-z0-9_.-]*")
 
 _HEADINGS: Final = {
-    "Look at the mesh": ("status", "plan", "access", "why", "report"),
+    "Look at the mesh": ("status", "plan", "access", "why", "connections", "report"),
     "Change it": ("apply", "rename", "address", "upgrade", "run"),
     "Add and remove devices": ("init", "add", "guest", "approve", "invite", "remove", "revoke"),
     "Work as a team": ("trust", "owners"),
@@ -379,6 +379,44 @@ def why(project: Project, source: str, destination: str, via: str, *, as_json: b
     from wesher.owner.commands.why import command as diagnosing
 
     sys.exit(diagnosing.why(project, source, destination, via, as_json=as_json))
+
+
+@cli.command()
+@click.option(
+    "--from",
+    "source",
+    metavar="NAME",
+    default="",
+    shell_complete=_complete_node,
+    help="Only from this node, guest, group, pattern or address.",
+)
+@click.option(
+    "--to",
+    "target",
+    metavar="NODES[:PORT]",
+    default="",
+    shell_complete=_complete_node,
+    help="Only to these nodes and their subnets, or to an address or alias, as in db1:5432.",
+)
+@click.option("--since", metavar="TIME", default="24h", show_default=True, help="A duration such as 7d, or a date.")
+@_json
+@click.pass_obj
+def connections(project: Project, source: str, target: str, since: str, *, as_json: bool) -> None:
+    """Show who has connected to what, and who was refused.
+
+    Nodes with access rules keep this record, and hubs add when each guest was connected. Any node or period that the
+    answer doesn't cover is listed as a gap. Exits with status 1 if a node can't be asked. Needs no owner key.
+    """
+    from wesher.common.connections.arguments import Destination
+    from wesher.common.host.deadlines import parse_start
+    from wesher.owner.commands.connections import show_connections
+
+    try:
+        destination = Destination.parse(target)
+        start = parse_start(since, clock.wall())
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    show_connections(project, source, destination, start, as_json=as_json)
 
 
 @cli.command()

@@ -24,6 +24,7 @@ from nacl.public import PrivateKey
 
 from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
+from wesher.admin.connections.search import select
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
 from wesher.common.admission.statements import Certificate, Statements
@@ -32,6 +33,7 @@ from wesher.common.config.changes import add_resets, check_settings, parse_chang
 from wesher.common.config.expiry import has_expired
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
+from wesher.common.connections import entries
 from wesher.common.firewalls.ingress import Ingress
 from wesher.common.host import clock
 from wesher.common.parsing.bounded_json import parse_json
@@ -53,7 +55,7 @@ WINDOW_TITLE: Final = "\x1b]0;title\a"
 
 _MERGING: Final = threading.Lock()
 _REQUESTS: Final = [
-    kind for module in (protocol, diagnosis) for kind in vars(module).values() if isinstance(kind, type)
+    kind for module in (protocol, diagnosis, entries) for kind in vars(module).values() if isinstance(kind, type)
 ]
 
 
@@ -114,6 +116,8 @@ class FakeHost:
     lost: set[str] = field(default_factory=set)
     lie: Callable[[Any], Any] = lambda answer: answer
     examine: Callable[[Any], object] = lambda _: Done()  # answers the requests of `why`
+    record: Sequence[entries.Entry] = ()
+    rule_uses: entries.RuleUses = field(default_factory=lambda: entries.RuleUses(now=0))
     faults: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     log: list[str] = field(default_factory=list)
     received: list[bytes] = field(default_factory=list)
@@ -310,6 +314,12 @@ class FakeHost:
                 return protocol.abridge(facts) if request.is_brief else facts
             case protocol.GetHealth():
                 return protocol.Health(problems=())
+            case entries.SearchRecord():
+                return select(
+                    [entry for entry in self.record if entry.last >= request.since], request, entries.MAX_TIME
+                )
+            case entries.GetRuleUses():
+                return self.rule_uses
             case protocol.Deliver():
                 return self._accept_statements(request.statements)
             case protocol.Invite():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ import pytest
 from tests.lab.faults import expect_cause
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
+from wesher.common.connections.entries import Connection
 from wesher.common.findings import StepState
 from wesher.common.rpc.diagnosis import ExamineRoute, ExamineService, ExamineTunnel, ReportedStep, Steps
 from wesher.common.rpc.protocol import Facts, Member
@@ -72,7 +74,7 @@ class Team:
         answer = json.loads(done.out)
         self.fix = answer["fix"]
         assert answer["open"] == (done.status == 0)
-        assert all(re.fullmatch(r"probe|GetFacts|Examine\w+", line) for _, line in self.desk.network.log)
+        assert all(re.fullmatch(r"probe|GetFacts|SearchRecord|Examine\w+", line) for _, line in self.desk.network.log)
         doubts = [(step["node"], step["text"]) for step in answer["steps"] if step["state"] != "ok"]
         return Verdict(done.status, *doubts[0]) if doubts else Verdict(done.status)
 
@@ -120,6 +122,25 @@ def test_only_the_nodes_on_the_path_are_asked_however_the_destination_is_written
 def test_a_question_that_has_no_answer_gets_one_error(team: Team, words: str) -> None:
     done = team.desk.run(f"why {words}")
     assert (done.status, done.out, done.screen.count("error:")) == (1, "", 1)
+
+
+def test_a_recent_refusal_of_this_very_connection_is_mentioned(team: Team) -> None:
+    now = int(time.time())
+    source = Name("anna-mac")
+    refusal = Connection(
+        first=now,
+        last=now,
+        source=source,
+        kind="guest",
+        destination=team.db1.address,
+        protocol=6,
+        port=80,
+        is_admitted=False,
+    )
+    others = [replace(refusal, protocol=17), replace(refusal, port=81), replace(refusal, last=now - 7200)]
+    for record, is_mentioned in ((others, False), ([refusal], True)):
+        team.db1.record = record
+        assert ("db1 last refused that at" in team.desk.run("why anna-mac db1:80 --json").out) is is_mentioned
 
 
 def test_a_missing_rule_is_added_to_the_file_and_then_applied(team: Team) -> None:

@@ -7,6 +7,7 @@ import sys
 from wesher.common.output.messages import CommandError
 from wesher.common.output.secret import make_output_private
 from wesher.owner.local.project import Project, Selection
+from wesher.owner.survey.records import add_rule_uses
 from wesher.owner.survey.survey import survey_health
 from wesher.owner.views.report.limits import Limits
 from wesher.owner.views.report.page import render
@@ -26,6 +27,6 @@ def write_report(project: Project) -> None:
     all_nodes = Selection.parse(file.inventory, ())
     # `restrict` caps what a hostile node can put on the page, and records the nodes that it has cut in `exceeded`.
     limits = Limits()
-    fleet = survey_health(project, file, all_nodes, restrict=limits.restrict)
+    fleet = survey_health(project, file, all_nodes, restrict=limits.restrict, add_more=add_rule_uses)
     sys.stdout.writelines(render(fleet, cut_short=limits.exceeded))
     sys.stdout.flush()

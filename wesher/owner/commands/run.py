@@ -17,6 +17,7 @@ _READ_ONLY_COMMANDS: Final = (
     "--version",
     "-h",
     "check",
+    "connections",
     "events",
     "graph",
     "guest list",
@@ -30,6 +31,7 @@ _READ_ONLY_COMMANDS: Final = (
     "set --check",
     "status",
     "version",
+    "whois",
     "why",
 )
 """The first words of the commands that change nothing, whatever follows. Any other command may change a node, including

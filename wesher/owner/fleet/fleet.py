@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from privhelper.addressing import Address
+from wesher.common.connections.entries import RuleUses
 from wesher.common.mesh_file.guests import Tunnel
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
@@ -66,6 +67,7 @@ class Fleet:
 
     health           the nodes' own checks
     endpoints        the result of a handshake with each hub
+    rule_uses        when each access rule was last used
     other_members    the members without a login that weren't selected, for the sake of their routes
     login_paths      the connections of this command's logins, as this computer sees them
     reported_paths   the same, as each node sees its own
@@ -84,6 +86,7 @@ class Fleet:
 
     health: Mapping[str, Health] = field(default_factory=dict)
     endpoints: Mapping[str, EndpointCheck] = field(default_factory=dict)
+    rule_uses: Mapping[str, RuleUses] = field(default_factory=dict)
     other_members: Sequence[MemberState] = ()
     login_paths: Sequence[LoginPath] = ()
     reported_paths: Mapping[str, LoginPath] = field(default_factory=dict)

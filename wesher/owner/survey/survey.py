@@ -214,10 +214,12 @@ def survey_health(
     file: MeshFile,
     selection: Selection,
     restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
+    add_more: Callable[[Session, Fleet], Fleet] = lambda _, fleet: fleet,
 ) -> Fleet:
     """Log in, and return the fleet with the nodes' health, as `status` and `report` show it.
 
-    `restrict` is applied to the facts first. The report uses it to limit what a hostile node can put on its page.
+    `restrict` is applied to the facts first. The report uses it to limit what a hostile node can put on its page, and
+    `add_more` for what only that page shows.
 
     If the user has asked about nodes with a login (`selection.chosen`), we log in to just those, and their failures
     are part of the result. Otherwise we log in to all nodes, so that they can ask the members without a login.
@@ -227,7 +229,7 @@ def survey_health(
         session.log_in(selection.logins)
         facts = restrict(file.inventory, read_all_facts(session, file.inventory, session.hosts))
         fleet = add_public_addresses(session, survey(project, session, file, selection, facts))
-        fleet = add_health(session, fleet, selection)
+        fleet = add_more(session, add_health(session, fleet, selection))
 
         # The fleet already has the failures of the chosen nodes, so only those of other nodes are an error.
         for name in selection.chosen:

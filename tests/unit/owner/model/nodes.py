@@ -31,6 +31,8 @@ from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from tests.unit.owner.model.expiry import DAY_S, NEVER
 from tests.unit.owner.model.meaning import PORTS, PUBLIC_ADDRESSES, Device, Right, Served, allows
+from wesher.admin.connections import files as record_files
+from wesher.admin.connections import search
 from wesher.admin.control import answers, client, command_answers
 from wesher.admin.diagnosis import proof
 from wesher.admin.guests import link as guest_link
@@ -44,6 +46,7 @@ from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config import options
 from wesher.common.config.changes import BY_VARIABLE, apply_changes
 from wesher.common.config.settings import Settings
+from wesher.common.connections import entries
 from wesher.common.host import addresses, files, release, signals
 from wesher.common.policy.method import Method, can_change_in_place
 from wesher.common.policy.policy import Policy
@@ -62,6 +65,7 @@ from wesher.owner.process import Outcome
 _SETTINGS_FILE: Final = "settings"
 _GUESTS_FILE: Final = "./guests.conf"
 _LOCK_FILE: Final = "lock"
+RECORD_DIRECTORY: Final = "connections"
 _OWN_UNIT: Final = "wesher"
 
 _SIMULATED_REQUESTS: Final = (protocol.Invite, protocol.Join, protocol.GetHealth, protocol.AskMembers)
@@ -113,6 +117,10 @@ class Node(FakeHost):
         """The public key of the guests' link, or "" if there is none."""
         text = files.read_text(str(self.directory / _GUESTS_FILE))
         return _derive_public_key(read_link(text).private_key) if text else ""
+
+    @property
+    def is_recording(self) -> bool:
+        return bool(self.published["allow"]) and not self.is_container and not self.is_old
 
     def list_served(self) -> list[Served]:
         """Return the guests that get through both WireGuard and the firewall."""
@@ -189,6 +197,8 @@ class Node(FakeHost):
             self.trouble = Trouble.NO_SSH
         if self.trouble is Trouble.NO_SSH:
             return TIMED_OUT
+        if self.is_old and data.startswith(b"wesher-rpc/1 SearchRecord "):
+            return Outcome(2, b"", "wesher: error: unknown request\n")
         outcome = super().run(words, data)
         if "SSH_CONNECTION" in words[-1]:
             return outcome._replace(output=self._describe_login())
@@ -345,7 +355,7 @@ def _derive_public_key(private_key: str) -> str:
 
 def is_change(data: bytes) -> bool:
     """Return whether this input is a request that changes something. A probe must not."""
-    harmless = (b"Get", b"Ask", b"AdmitProbe", b"DismissProbe")
+    harmless = (b"Get", b"Ask", b"Search", b"AdmitProbe", b"DismissProbe")
     return data.startswith(b"wesher-rpc/1 ") and not data.split()[1].startswith(harmless)
 
 
@@ -366,7 +376,7 @@ def _fill_in(kind: type[_T], **values: object) -> _T:
 
 @cache
 def _list_messages() -> list[type]:
-    return [kind for kind in vars(protocol).values() if isinstance(kind, type)]
+    return [kind for module in (protocol, entries) for kind in vars(module).values() if isinstance(kind, type)]
 
 
 @dataclass
@@ -503,6 +513,10 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         guest_requests.read_private_key: lambda *_: bytes(_host.node.private_key),
         guest_requests.check_port: _ignore,
         guest_requests.find_closed_guest_port: _ignore,
+        # The record of connections
+        record_files.locate_record: lambda _: RECORD_DIRECTORY,
+        search._find_instance: instance.Instance.of_unit,
+        search._ask_for_sync: lambda _: _host.node.is_recording,
         # Forwarding
         upkeep.apply: _host.forward,
         upkeep.warn_and_start_services: _ignore,

@@ -9,6 +9,7 @@ the promises also hold in mid-command.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
@@ -23,7 +24,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from tests.unit.owner.desk import Desk, Run
-from tests.unit.owner.model import expiry, meaning
+from tests.unit.owner.model import expiry, meaning, traffic
 from tests.unit.owner.model.edits import (
     GUEST_NAMES,
     GUEST_NET,
@@ -99,6 +100,7 @@ class Promises(RuleBasedStateMachine):
         self.expiries_seen: list[tuple[str, dict[str, float]]] = []  # each with its node
         self.grants_seen: set[object] = set()
         self.has_rebuilt = False
+        self.admissions: set[traffic.Admission] = set()
 
     @property
     def world(self) -> World:
@@ -307,6 +309,22 @@ class Promises(RuleBasedStateMachine):
                 assert seen[key] <= before.get(key, 0), "this time was granted neither before nor after the change"
             if self.team.is_guest(person) and not may_cut_off:
                 assert self.world.own_tunnel.key not in expiry.list_outlasting(before, seen), "the owner will be out"
+
+    # --- Who connected
+
+    @rule(person=owners, name=st.sampled_from([*HOSTS, *GUEST_NAMES, OWN_DEVICE]), mishap=mishaps)
+    def audit(self, person: str, name: str, mishap: Mishap | None) -> None:
+        """Everybody connects, and an owner asks what one device has ever reached."""
+        self.admissions.update(traffic.connect_everybody(self.team))
+        self._begin(mishap)
+        done = self.team.run(person, f"connections --json --since 2001-01-01 --from {name}")
+        assert not self.team.command.changes
+
+        answer = json.loads(done.out)
+        logins = list_logins(self.team.read(person))
+        honest = [node for node in self.world.nodes.values() if node.name in logins and node.trouble not in LIES]
+        traffic.check_answer(answer, self.admissions, name, honest)
+        self._end(mishap)
 
     # --- The commands
 
@@ -855,6 +873,17 @@ def test_a_helper_that_fails_to_reload_opens_nothing_and_still_closes(history: P
     changes = [ToggleRule("web*", "@bob:443"), ToggleRule("web*", "@bob:22")]
     history.apply("anna", changes, Mishap("web1", trouble, lasts=True), None, cuts_off=False)
     assert history.world.nodes["web1"].published["allow"] == "anna-*:22"
+
+
+def test_the_record_names_a_guest_through_new_rules_and_its_revocation(history: Promises) -> None:
+    history.audit("anna", "bob-phone", None)
+    history.apply("anna", [ToggleRule(HUB, "@bob:22")], None, None, cuts_off=False)
+    history.audit("anna", "bob-phone", Mishap("web1", Trouble.NO_SSH, lasts=False))
+    history.team.succeed("anna", "revoke bob-phone --yes")
+
+    answer = json.loads(history.team.run("anna", "connections --json --from bob-phone").out)
+    admitted = {(entry["node"], entry["port"], entry["count"]) for entry in answer["connections"] if entry["admitted"]}
+    assert (admitted, answer["gaps"]) == ({("web1", 443, 2), (HUB, 22, 1)}, [])
 
 
 @pytest.mark.parametrize("removal", REMOVALS, ids=repr)

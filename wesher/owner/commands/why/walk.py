@@ -24,10 +24,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
+from socket import IPPROTO_TCP
 from typing import Final
 
 from privhelper.addressing import Address
+from wesher.common.connections.entries import RECENT_S, Excerpt, SearchRecord
+from wesher.common.connections.wording import format_time
 from wesher.common.findings import Finding, Severity, broken, ok, unknown
+from wesher.common.host import clock
 from wesher.common.mesh_file.guests import GuestEntry, Tunnel
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.policy import Policy
@@ -330,11 +334,31 @@ class Walk:
             yield from witnesses.ask(far, "tunnel", ExamineTunnel(name=question.source)).findings
 
         rules = file_steps.examine_rules(witnesses.file, question, far, witnesses.facts.get(far.raw))
+        if is_running:
+            rules = self._mention_refusal(far, rules)
         yield _as_step(far, "rules", rules)
         if question.tunnel is not None:
             yield from self._examine_forwarding(question.tunnel, far)
         if is_running:
             yield from self._examine_running_far_end(far, is_allowed=rules.severity is Severity.OK)
+
+    def _mention_refusal(self, far: Name, rules: Finding) -> Finding:
+        """Return the step about the `rules` of the node `far`, with the last time that it has refused this connection,
+        if that was lately."""
+        question = self.question
+        search = SearchRecord(
+            since=int(clock.wall()) - RECENT_S,
+            sources=(question.source,),
+            addresses=(question.source_address,) if question.source_address else (),
+            destination=question.address,
+            port=question.port,
+            protocol=IPPROTO_TCP,
+        )
+        answers, _ = self.witnesses.session.try_each(lambda host: host.ask(search, Excerpt), [far.raw])
+        refusal = answers.get(far.raw, Excerpt()).find_last_refusal()
+        if refusal is None:
+            return rules
+        return replace(rules, text=f"{rules.text}; {far} last refused that at {format_time(refusal.last)}")
 
     def _examine_running_far_end(self, far: Name, *, is_allowed: bool) -> Iterator[Finding]:
         """Yield the last steps, which the node `far` has to test itself.

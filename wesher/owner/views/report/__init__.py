@@ -4,6 +4,7 @@
     devices.py     the nodes and guests, and the paths between them
     findings.py    what needs attention
     matrix.py      who can reach what
+    usage.py       when each rule was last used
     layout.py      the map
     page.py        the command, which fills page.html and page.css
 

@@ -20,6 +20,7 @@ from wesher.owner.views.report.devices import Condition, Device, Mesh, PathKind,
 from wesher.owner.views.report.findings import CONDITIONS, judge
 from wesher.owner.views.report.layout import draw_map
 from wesher.owner.views.report.matrix import Matrix
+from wesher.owner.views.report.usage import Usage, list_unrecorded, list_usage
 from wesher.version import VERSION
 
 
@@ -58,6 +59,9 @@ def render(fleet: Fleet, cut_short: Collection[str] = ()) -> Iterator[str]:
         map=mesh_map,
         matrix=Matrix(mesh),
         names_in_use=sorted(list_names_in_use(fleet.facts), key=lambda used: -len(used.nodes)),
+        usage=list_usage(mesh),
+        unrecorded=list(list_unrecorded(mesh)),
+        Usage=Usage,
         style=style,
         style_hash=b64encode(sha256(style.encode()).digest()).decode(),
         time=f"{datetime.fromtimestamp(fleet.now, UTC):%Y-%m-%d %H:%M} UTC",

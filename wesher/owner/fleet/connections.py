@@ -1,0 +1,47 @@
+"""The nodes' records of who connected, as one answer about the mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from privhelper.addressing import Address
+from wesher.common.connections.entries import Connection, Excerpt, Gap, Visit
+from wesher.common.wording.text import Name
+
+
+@dataclass(frozen=True)
+class MeshRecord:
+    """What the nodes have recorded from `since` to `until`, by their names. A node that couldn't be asked has an
+    excerpt too, which is one gap."""
+
+    since: int
+    until: int
+    excerpts: Mapping[str, Excerpt]
+
+    @cached_property
+    def connections(self) -> Sequence[tuple[str, Connection]]:
+        pairs = [(node, entry) for node, excerpt in self.excerpts.items() for entry in excerpt.connections]
+        return sorted(pairs, key=lambda pair: pair[1].span)
+
+    @cached_property
+    def visits(self) -> Sequence[tuple[str, Visit]]:
+        pairs = [(node, entry) for node, excerpt in self.excerpts.items() for entry in excerpt.visits]
+        return sorted(pairs, key=lambda pair: pair[1].span)
+
+    @cached_property
+    def gaps(self) -> Sequence[tuple[str, Gap]]:
+        return [(node, gap) for node, excerpt in self.excerpts.items() for gap in excerpt.gaps]
+
+
+def name_guests(excerpt: Excerpt, guests: Mapping[Address, str]) -> Excerpt:
+    """Return the excerpt with the names of these `guests`. A node only knows the guests that its rules admit, so it has
+    refused the others by their addresses, which no other guest ever gets."""
+    connections = []
+    for entry in excerpt.connections:
+        if entry.source is None and entry.address is not None and entry.address in guests:
+            connections.append(replace(entry, source=Name(guests[entry.address]), kind="guest"))
+        else:
+            connections.append(entry)
+    return replace(excerpt, connections=tuple(connections))
