@@ -18,6 +18,7 @@ from typing import Final
 
 from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
+from wesher.common.connections.entries import RuleUse, RuleUses
 from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.rpc.protocol import Facts, Health, Member, Plan, Running, encode
 from wesher.common.wording.text import Name
@@ -51,7 +52,7 @@ def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Resul
     """The silent hosts come last, where waiting for them overlaps with the least."""
     with TemporaryDirectory() as directory:
         names = [f"node{number}" for number in range(size)]
-        _write_hosts(Path(directory), names, names[: size - silent])
+        write_hosts(Path(directory), names, names[: size - silent])
         command = [Path(program.path).with_name("wesher-owner"), "--file=mesh.toml", "--key=owner"]
         environment = os.environ | {"PATH": f"{directory}:{os.environ['PATH']}"}
         subprocess.run([*command, "trust", "--yes"], cwd=directory, capture_output=True, check=True)
@@ -109,7 +110,7 @@ def measure_reading_cost(program: Program, *, size: int) -> Iterator[Result]:
         yield Result(f"wesher-owner {command}, CPU time against a tenth of the size", growth, size, aim=MAX_GROWTH)
 
 
-def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:
+def write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:
     (directory / "ssh").write_text(SSH)
     (directory / "ssh").chmod(0o755)
     head = f'overlay-net = "{NET}"\nowners = ["{OWNER.line}"]\n["*"]\nallow = ["node1*:22"]\n'
@@ -135,6 +136,7 @@ def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> Non
         answers = {
             "GetFacts": Facts(version="1.0.0-1", name=host.name, is_member=True, settings=(), running=running),
             "GetHealth": Health(problems=(), broken=()),
+            "GetRuleUses": RuleUses(now=0, uses=(RuleUse(rule="node1*:22", idle_since=0),)),
             "GetPlan": Plan(present=(("WESHER_ALLOW", ""),), digest="0" * 64),
         }
         for kind, answer in answers.items():

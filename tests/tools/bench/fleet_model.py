@@ -126,7 +126,10 @@ class Fleet:
             lines = [f"upgrade tunnel {peer}\n" for peer in self._members if peer != name]
             return Outcome(0, "".join(lines).encode(), "")
 
-        request = protocol.decode(data, *_REQUESTS)
+        try:
+            request = protocol.decode(data, *_REQUESTS)
+        except ValueError:  # the record of connections, which earlier releases lack, isn't part of the model
+            return Outcome(2, b"", "wesher: error: unknown request\n")
         is_in_place = not getattr(request, "may_restart", True)
         self.now_s += OTHER_COST_S if is_in_place else COSTS_S.get(type(request).__name__, OTHER_COST_S)
 

@@ -21,6 +21,7 @@ from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_busy_pairs, measure_quiet_pairs, measure_two_homes
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Contender, Program, measure_commands, measure_mesh, measure_node
+from tests.tools.bench.record import measure_record_cost, measure_record_search
 from tests.tools.bench.relay import measure_packet_cost
 from tests.tools.bench.table import Result
 from tests.tools.bench.tailscale import Tailscale
@@ -115,6 +116,11 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         ),
         "fleet-reading": Measurement(
             is_this_wesher, [partial(measure_reading_cost, size=1000)], [partial(measure_reading_cost, size=50)]
+        ),
+        "record": Measurement(
+            is_ours,
+            [partial(measure_record_cost, rounds=40), partial(measure_record_search, size=200)],
+            [partial(measure_record_search, size=8)],
         ),
         "team": Measurement(
             is_installable,
