@@ -175,8 +175,8 @@ def _list_fixes(file: MeshFile, state: MemberState) -> Iterator[_Fix]:
 
     if state.silence is not None:  # it hasn't reported its rules
         yield _Fix(
-            "it may not be approved, its firewall may drop the question, or another node may have "
-            "advertised a false address for it; to learn more, run there:",
+            "it may not be approved, its wesher may be too old, its firewall may drop the question, or another node "
+            "may have advertised a false address for it; to learn more, run there:",
             ("sudo wesher status --check",),
         )
 
