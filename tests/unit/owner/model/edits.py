@@ -178,6 +178,7 @@ _guest_names: Final = st.sampled_from(GUEST_NAMES)
 
 _FIRST_RULES: Final = (("web*", "@bob:443"), ("*", "anna-*:22"), ("db*", "web*:5432"), (GATEWAY, "anna-mac:5432"))
 _RULES: Final = ("@bob:443", "anna-mac:22", "bob-phone:5432", "carl-pc", "web1:22", "hub*:443+5432")
+_NEWER_RULES: Final = ("@staff:443/udp", "@staff:443/tcp+5432", "anna-*:22/udp", "@servers:*/tcp", "@staff:*")
 _KEYS: Final = (
     ("web*", "accept-routes", ""),
     (HUB, "accept-routes", [OFFICE]),
@@ -191,6 +192,9 @@ _KEYS: Final = (
     ("*", "aliases", ["wiki=web1", "nas=192.168.7.20"]),
     ("*", "aliases", ["wiki=db1"]),
     ("hub*", "split-dns", ["office.example=192.168.7.1"]),
+    ("@staff", "members", ["carl-*"]),
+    ("@fronts", "members", ["hub*", "web*"]),
+    ("@fronts", "members", ["web*", "@servers"]),  # a cycle
 )
 
 REMOVALS: Final[tuple[Edit, ...]] = (
@@ -200,9 +204,11 @@ REMOVALS: Final[tuple[Edit, ...]] = (
     *(DeleteItem(section, "allow", rule) for section, rule in _FIRST_RULES),
     DeleteItem(HUB, "accept-routes", OFFICE),
     DeleteItem("@bob", "members", "bob-*"),
+    DeleteItem("@staff", "members", "@bob"),
 )
 """The edits that only take something away."""
 
+new_rules: Final = st.builds(ToggleRule, st.sampled_from(["*", "@servers", HUB]), st.sampled_from(_NEWER_RULES))
 new_expiries: Final = st.builds(SetExpiry, st.sampled_from(GUEST_NAMES[:2]), st.sampled_from([1, 0, 2, None]))
 
 edits: Final[st.SearchStrategy[Edit]] = st.one_of(
@@ -211,6 +217,7 @@ edits: Final[st.SearchStrategy[Edit]] = st.one_of(
     st.sampled_from([ToggleRule(*rule) for rule in _FIRST_RULES]),
     st.sampled_from([ToggleKey(*key) for key in _KEYS]),
     st.builds(ToggleRule, st.sampled_from(["*", "web*", GATEWAY, HUB]), st.sampled_from(_RULES)),
+    new_rules,
     new_expiries,
     st.builds(SwapNames, _guest_names, _guest_names),
     st.builds(WriteGuest, _guest_names, st.integers(0, 1), st.sampled_from([2, 3, 4, 50])),

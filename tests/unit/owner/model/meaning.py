@@ -19,6 +19,7 @@ GATEWAY: Final = "db1"
 SECOND_HUB: Final = GATEWAY  # in the histories that have one
 OFFICE: Final = "192.168.7.0/24"  # a subnet behind the gateway
 PORTS: Final = (22, 443, 5432)
+SERVICES: Final = (*product(PORTS, ["tcp"]), (443, "udp"))
 PUBLIC_ADDRESSES: Final = {HUB: "45.33.1.1", SPARE_HUB: "45.33.1.2", GATEWAY: "45.33.1.3"}
 
 _SETTINGS: Final = ("allow", "routes", "accept-routes", "mtu", "hosts-suffix", "no-direct", "aliases", "split-dns")
@@ -30,6 +31,7 @@ class Right(NamedTuple):
     source: str
     target: str
     port: int
+    protocol: str = "tcp"
 
 
 class Device(NamedTuple):
@@ -46,8 +48,15 @@ def matches(pattern: str, name: str) -> bool:
     return name == pattern
 
 
-def allows(rules: Collection[str] | None, name: str, port: int, *, in_office: bool = False) -> bool:
-    """Return whether rules such as `anna+web*:22+443` admit a name. None means that the node doesn't filter."""
+def covers(ports: str, port: int, protocol: str) -> bool:
+    """Return whether one item of a rule's ports, such as `22`, `80-89/tcp` or `*/udp`, includes this one."""
+    numbers, _, only_protocol = ports.partition("/")
+    first, _, last = numbers.replace("*", "1-65535").partition("-")
+    return int(first) <= port <= int(last or first) and only_protocol in ("", protocol)
+
+
+def allows(rules: Collection[str] | None, name: str, port: int, protocol: str, *, in_office: bool = False) -> bool:
+    """Return whether rules such as `anna+web*:22+443/udp` admit a name. None means that the node doesn't filter."""
     if rules is None:
         return True
     for rule in rules:
@@ -56,7 +65,7 @@ def allows(rules: Collection[str] | None, name: str, port: int, *, in_office: bo
             if not in_office:
                 continue
             rest = rest[1:]
-        has_port = not rest or str(port) in rest[0].split("+")
+        has_port = not rest or any(covers(ports, port, protocol) for ports in rest[0].split("+"))
         if has_port and any(matches(pattern, name) for pattern in patterns.split("+")):
             return True
     return False
@@ -94,6 +103,26 @@ def find_hub_key(file: Tables, hub: str = "") -> str:
     return file.get(hub or find_hub(file), {}).get("guest-key", "")
 
 
+def list_members(file: Tables, word: str) -> list[str]:
+    """Return the names and patterns that a word stands for. The file must have no cycle."""
+    if not word.startswith("@"):
+        return [word]
+    return [name for member in file[word]["members"] for name in list_members(file, member)]
+
+
+def has_cycle(file: Tables) -> bool:
+    """Return whether a group contains itself, in which case a chain of members can be as long as you like."""
+    groups = {title for title in file if title.startswith("@")}
+    for _ in file:
+        groups = {member for group in groups for member in file[group].get("members", ()) if member.startswith("@")}
+        groups &= file.keys()
+    return bool(groups)
+
+
+def names_protocols(rules: Collection[str]) -> bool:
+    return any("/tcp" in rule or "/udp" in rule for rule in rules)
+
+
 def select_settings(file: Tables, node: str) -> dict[str, Any]:
     """Return the settings that the file mentions for a node, with the groups in its rules spelled out."""
     selected: dict[str, Any] = {}
@@ -120,12 +149,12 @@ def list_meant_rights(file: Tables, nodes: Collection[str], revoked: Collection[
     rights = set()
     for target in nodes:
         rules = _select_rules(file, target)
-        for (source, name), port in product(names.items(), PORTS):
-            if source != target and allows(rules, name, port):
-                rights.add(Right(source, target, port))
+        for (source, name), service in product(names.items(), SERVICES):
+            if source != target and allows(rules, name, *service):
+                rights.add(Right(source, target, *service))
             has_route = target == GATEWAY and is_advertised and source in routed
-            if has_route and allows(rules, name, port, in_office=True):
-                rights.add(Right(source, OFFICE, port))
+            if has_route and allows(rules, name, *service, in_office=True):
+                rights.add(Right(source, OFFICE, *service))
     return rights
 
 
@@ -138,9 +167,9 @@ def list_meant_exit_rights(file: Tables, hub: str) -> set[Right]:
         for section in _select_sections(file, node):
             public_ports = section.get("public-ports", public_ports)
         rules = _select_rules(file, node)
-        for device, port in product(devices, PORTS):
-            if node != hub and (port in public_ports or allows(rules, device.name, port)):
-                rights.add(Right(device.key, address, port))
+        for device, (port, protocol) in product(devices, SERVICES):
+            if node != hub and (port in public_ports or allows(rules, device.name, port, protocol)):
+                rights.add(Right(device.key, address, port, protocol))
     return rights
 
 
@@ -152,8 +181,8 @@ def breaks_an_assertion(file: Tables, nodes: Collection[str]) -> bool:
         denied = [rule for section in _select_sections(file, node) for rule in section.get("must-deny", ())]
         others = list(sources)
         others.remove(node)  # a guest of the same name remains
-        for name, port in product(others, PORTS):
-            if allows(_spell_out(file, denied), name, port) and allows(rules, name, port):
+        for name, service in product(others, SERVICES):
+            if allows(_spell_out(file, denied), name, *service) and allows(rules, name, *service):
                 return True
     return False
 
@@ -164,7 +193,7 @@ def _list_sections(file: Tables) -> dict[str, Tables]:
 
 def _select_sections(file: Tables, node: str) -> Iterator[Tables]:
     for title, section in _list_sections(file).items():
-        if any(matches(pattern, node) for pattern in section.get("members", [title])):
+        if any(matches(pattern, node) for pattern in list_members(file, title)):
             yield section
 
 
@@ -177,8 +206,7 @@ def _spell_out(file: Tables, rules: Collection[str]) -> list[str]:
     spelled = []
     for rule in rules:
         source, colon, rest = rule.partition(":")
-        members = file[source]["members"] if source.startswith("@") else [source]
-        spelled += [member + colon + rest for member in members]
+        spelled += [member + colon + rest for member in list_members(file, source)]
     return spelled
 
 
@@ -206,12 +234,12 @@ def list_actual_rights(running: Mapping[str, Mapping[str, str]], served: Collect
             if name := _identify(guest, target, settings, hub):
                 sources.append((guest.device.key, name, is_routed))
 
-        for (source, name, is_routed), port in product(sources, PORTS):
-            if source != target and allows(rules, name, port):
-                rights.add(Right(source, target, port))
+        for (source, name, is_routed), service in product(sources, SERVICES):
+            if source != target and allows(rules, name, *service):
+                rights.add(Right(source, target, *service))
             has_route = target == GATEWAY and OFFICE in _split(settings, "routes") and is_routed
-            if has_route and allows(rules, name, port, in_office=True):
-                rights.add(Right(source, OFFICE, port))
+            if has_route and allows(rules, name, *service, in_office=True):
+                rights.add(Right(source, OFFICE, *service))
     return rights
 
 

@@ -30,7 +30,7 @@ from privhelper.owner import is_signed
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from tests.unit.owner.model.expiry import DAY_S, NEVER
-from tests.unit.owner.model.meaning import PORTS, PUBLIC_ADDRESSES, Device, Right, Served, allows
+from tests.unit.owner.model.meaning import PUBLIC_ADDRESSES, SERVICES, Device, Right, Served, allows, names_protocols
 from wesher.admin.connections import files as record_files
 from wesher.admin.connections import search
 from wesher.admin.control import answers, client, command_answers
@@ -101,7 +101,7 @@ class Node(FakeHost):
     clients: Sequence[clients.Client] = ()
     slandered: Sequence[Device] = ()  # the guests that it lies about
     asked_unit: str = _OWN_UNIT  # of the present request; only its own is installed
-    is_old: bool = False  # its release restarts for every change, and doesn't say so
+    is_old: bool = False  # its release knows no protocols in rules, and restarts for every change without saying so
     restarts: int = 0
     promised: Method | None = None  # in its last plan
 
@@ -142,14 +142,14 @@ class Node(FakeHost):
         guests = [guest for guest in self.forwarding.guests if guest.has_exit and guest.public_key in keys]
 
         rights = set()
-        for guest, (node, address), port in product(guests, PUBLIC_ADDRESSES.items(), PORTS):
+        for guest, (node, address), (port, transport) in product(guests, PUBLIC_ADDRESSES.items(), SERVICES):
             entries = [entry for entry in self.forwarding.exit_filter.entries if str(entry.address) == address]
             is_open = all(
-                allows(entry.allow.split(","), guest.name, port) or (port, port) in entry.public_ports
+                allows(entry.allow.split(","), guest.name, port, transport) or (port, port) in entry.public_ports
                 for entry in entries
             )
             if is_open and node != self.name:
-                rights.add(Right(guest.public_key, address, port))
+                rights.add(Right(guest.public_key, address, port, transport))
         return rights
 
     def read_expiries(self) -> dict[str, float]:
@@ -172,6 +172,7 @@ class Node(FakeHost):
     def start(self) -> None:
         self.restarts += 1
         self.settings = read_variables(files.read_text(str(self.directory / _SETTINGS_FILE)))
+        assert not (self.is_old and names_protocols([self.published["allow"]])), "this node would not start"
 
     def _run_unwrapped(self, words: list[str], data: bytes) -> Outcome:
         self.asked_unit = _OWN_UNIT
@@ -236,6 +237,8 @@ class Node(FakeHost):
         if isinstance(answer, protocol.Plan):
             answer = replace(answer, method=None) if self.is_old else answer
             self.promised = answer.method
+        if isinstance(answer, protocol.Facts) and self.is_old:
+            answer = replace(answer, knows_protocols=False)
         if isinstance(answer, protocol.Facts) and self.trouble is Trouble.INVENTS_REVOCATIONS:
             keys = tuple(parse_public_key(device.key) for device in self.slandered)
             return replace(answer, retired=replace(answer.retired, keys=keys))
@@ -355,7 +358,7 @@ def _derive_public_key(private_key: str) -> str:
 
 def is_change(data: bytes) -> bool:
     """Return whether this input is a request that changes something. A probe must not."""
-    harmless = (b"Get", b"Ask", b"Search", b"AdmitProbe", b"DismissProbe")
+    harmless = (b"Get", b"Ask", b"Search", b"Invite", b"AdmitProbe", b"DismissProbe")
     return data.startswith(b"wesher-rpc/1 ") and not data.split()[1].startswith(harmless)
 
 

@@ -46,6 +46,9 @@ OWN_DEVICE: Final = "anna-mac"
 
 _FIRST_FILE: Final = {
     "@bob": {"members": ["bob-*"]},
+    "@staff": {"members": ["@bob", "carl-*"]},
+    "@servers": {"members": ["@fronts"]},
+    "@fronts": {"members": ["web*"]},
     "*": {"allow": ["anna-*:22"]},
     "web*": {"allow": ["@bob:443"]},
     "db*": {"allow": ["web*:5432"], "must-deny": ["@bob:22"]},

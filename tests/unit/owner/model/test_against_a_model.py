@@ -2,9 +2,9 @@
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
 sleep, lie, refuse new rules, run an old release or are rebuilt, logins name the wrong unit, the guests move, get a
-second hub or a new key for their first, days pass, loans are extended, and commands are interrupted. The nodes run
-their real code (nodes.py), and an independent model (meaning.py) works out who can reach what after every request, so
-the promises also hold in mid-command.
+second hub or a new key for their first, days pass, loans are extended, machines are invited, and commands are
+interrupted. The nodes run their real code (nodes.py), and an independent model (meaning.py) works out who can reach
+what after every request, so the promises also hold in mid-command.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from ipaddress import ip_network
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final, NamedTuple
 
 import pytest
@@ -31,6 +32,7 @@ from tests.unit.owner.model.edits import (
     INSTANCE,
     REMOVALS,
     DeleteGuest,
+    DeleteItem,
     DeleteSecondHub,
     Edit,
     MoveGuests,
@@ -44,7 +46,11 @@ from tests.unit.owner.model.edits import (
 from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SECOND_HUB, SPARE_HUB, Right, Tables
 from tests.unit.owner.model.nodes import LIES, Trouble
 from tests.unit.owner.model.team import CONTAINER, HOSTS, OWN_DEVICE, OWNERS, Setup, Team, World, list_logins
+from wesher.admin.joining.invited_settings import select_invited_settings
 from wesher.common.admission.encoding import parse_public_key
+from wesher.common.admission.token import decode_token
+from wesher.common.config.changes import BY_VARIABLE
+from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.rpc.protocol import CutOffGuests, EraseGuestKey, Refusal, RetireGuests, decode, encode
 
@@ -62,6 +68,7 @@ SETUPS: Final = (
 )
 
 NO_QUESTION: Final = r"\A\Z"
+_PORTS: Final = re.compile(r"\d+(?:-\d+)?(?:/tcp|/udp)?")
 
 
 class Interruption(NamedTuple):
@@ -167,7 +174,8 @@ class Promises(RuleBasedStateMachine):
         """Whatever a commit opens or resets appears in `plan --against`. Return whether it may be merged."""
         done = self.team.compare(old, new)
         nodes = [*HOSTS, INSTANCE, "web9"]
-        if not _is_valid(new, check_assertions=False) or meaning.breaks_an_assertion(new, nodes):
+        is_wrong = meaning.has_cycle(new) or not _is_valid(new, check_assertions=False)
+        if is_wrong or meaning.breaks_an_assertion(new, nodes):
             assert done.status == 1, "a mistake or a failed assertion went unnoticed"
         if done.status == 1:
             return False
@@ -446,7 +454,7 @@ class Promises(RuleBasedStateMachine):
     @rule(
         person=owners,
         verb=st.sampled_from(["revoke", "remove"]),
-        word=st.sampled_from([*GUEST_NAMES[:3], "@bob"]),
+        word=st.sampled_from([*GUEST_NAMES[:3], "@bob", "@staff"]),
         mishap=mishaps,
         interruption=interruptions,
     )
@@ -456,7 +464,7 @@ class Promises(RuleBasedStateMachine):
         team = self.team
         self._begin(mishap)
         file = team.read(person)
-        patterns = file["@bob"].get("members", []) if word == "@bob" else [word]
+        patterns = meaning.list_members(file, word)
         keys = team.list_keys(person, file, patterns)
         named = [
             device
@@ -477,6 +485,47 @@ class Promises(RuleBasedStateMachine):
             for key in keys:
                 self.world.witnesses[key].update(team.list_changeable(person, file), [person])
         self._end(mishap)
+
+    @rule(person=owners, name=st.sampled_from(["web9", "laptop", "bob-phone"]), changes=some_edits, mishap=mishaps)
+    def invite(self, person: str, name: str, changes: Sequence[Edit], mishap: Mishap | None) -> None:
+        """A new machine that gets nothing but the token admits exactly whom the file says, or refuses to join."""
+        team = self.team
+        file = self._edit(person, changes)
+        self._begin(mishap)
+        is_guest = name in {device.name for device in meaning.list_devices(file)}
+        is_bound_to_work = not is_guest and self._is_fit_to_apply(person, file) and team.list_reached(person, file)
+
+        done = team.run(person, f"invite --name {name}")
+        assert (team.command.changes, team.read(person)) == (0, file)
+        assert done.status == 0 or not is_bound_to_work, "nothing is wrong with the file or the hosts"
+        if done.status == 0:
+            assert not is_guest, "the machine would have the guest's rights"
+            self._check_token(file, name, re.findall(r"(?m)^wesher1_\S+", done.out)[0])
+        self._end(mishap)
+
+    def _check_token(self, file: Tables, name: str, text: str) -> None:
+        token = decode_token(text)
+        assert (token.node_name, token.grant, len(token.owners)) == (name, None, len(OWNERS))
+        fresh_service = SimpleNamespace(
+            unit=SimpleNamespace(options=Settings()),
+            load_state=lambda: SimpleNamespace(cluster_key=None),
+            read_settings=lambda: "",
+            settings_file="settings",
+        )
+        variables = select_invited_settings(fresh_service, token, note=lambda _: None)
+        settings = {BY_VARIABLE[variable].name: value for variable, value in variables.items()}
+        if "allow" not in settings:
+            assert "allow" not in meaning.select_settings(file, name), "the token lacks the machine's rules"
+            assert token.needs_rules or not any("allow" in meaning.select_settings(file, host) for host in HOSTS)
+            return
+
+        # The hubs may lag behind the file, so these stand in for them.
+        running = {host: {"routes": file.get(host, {}).get("guest-net", "")} for host in HOSTS} | {name: settings}
+        served = [meaning.Served(hub, device, ()) for hub, device in meaning.list_tunnels(file)]
+        differences = meaning.list_actual_rights(running, served) ^ meaning.list_meant_rights(file, running)
+        if not settings["allow"]:  # a node that is open on purpose admits no guest that no rule names
+            differences = {right for right in differences if right.source in HOSTS}
+        assert not {right for right in differences if right.target == name}
 
     @rule(person=owners, host=st.sampled_from(HOSTS), changes=some_edits, word=st.sampled_from(["bob-phone", ""]))
     def work_with_wrong_unit(self, person: str, host: str, changes: Sequence[Edit], word: str) -> None:
@@ -656,6 +705,13 @@ class Promises(RuleBasedStateMachine):
 
         for right in team.list_rights() - meant:
             enforcer = GATEWAY if right.target == OFFICE else right.target
+            if enforcer in self._list_too_old(file):  # it can only close a port for both protocols
+                rules = meaning.select_settings(file, enforcer)["allow"]
+                names = {device.key: device.name for device in meaning.list_devices(file)}
+                name = names.get(right.source, right.source)
+                other = "udp" if right.protocol == "tcp" else "tcp"
+                if meaning.allows(rules, name, right.port, other, in_office=right.target == OFFICE):
+                    continue
             if not team.list_hubs([right.source]) <= changeable:
                 # Only the hub can tell keys apart, or keep a guest from a subnet or from a node without rules.
                 is_inherited = right._replace(source=heirs.get(addresses[right.source], "")) in meant
@@ -692,6 +748,8 @@ class Promises(RuleBasedStateMachine):
             return False
         if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file) or _list_wrong_units(file):
             return False
+        if self._list_too_old(file):
+            return False
         if not all(self._can_provide_key(person, file, hub) for hub in meaning.list_hubs(file)):
             return False
 
@@ -702,6 +760,13 @@ class Promises(RuleBasedStateMachine):
                 return False
 
         return _suits_gateway(file)
+
+    def _list_too_old(self, file: Tables) -> list[str]:
+        """Return the nodes whose release can't read the rules that the file has for them."""
+        old_nodes = [name for name, node in self.world.nodes.items() if node.is_old]
+        return [
+            name for name in old_nodes if meaning.names_protocols(meaning.select_settings(file, name).get("allow", ()))
+        ]
 
     def _can_provide_key(self, person: str, file: Tables, hub: str) -> bool:
         """Return whether the hub has the file's guest-key, or the person can give it that."""
@@ -769,7 +834,8 @@ def _is_shown(gain: Right, guest: str, plan: str) -> bool:
     if gain.source in plan or "TURNS FILTERING OFF" in plan:
         return True
     for line in plan.splitlines():
-        has_port = re.search(rf"ports? [\d, ]*\b{gain.port}\b|every port", line)
+        listed = [ports for text in re.findall(r"ports? (\d[-\d/tcpud, ]*)", line) for ports in _PORTS.findall(text)]
+        has_port = "every port" in line or any(meaning.covers(ports, gain.port, gain.protocol) for ports in listed)
         if guest in line and has_port and (gain.target != OFFICE or OFFICE in line):
             return True
     return False
@@ -821,6 +887,30 @@ def test_the_promises_hold_if_one_of_two_hubs_misses_an_extension_and_a_revocati
     team.write("ci", old_checkout)
     history.apply("ci", [], None, None, cuts_off=False)
     assert {device.name for device in team.list_served()} == {OWN_DEVICE}
+
+
+@pytest.mark.parametrize("old_nodes", [(), ("web1",)])
+def test_the_promises_hold_for_protocols_and_nested_groups(history: Promises, old_nodes: tuple[str]) -> None:
+    team = history.team
+    history.start(Setup("guest", has_second_hub=not old_nodes), old_nodes)
+    key = team.read("anna")["bob-phone"]["public-key"]
+
+    def list_bobs_services() -> set[tuple[int, str]]:
+        return {(right.port, right.protocol) for right in team.list_rights() if right[:2] == (key, "web1")}
+
+    changes = [ToggleRule("web*", "@bob:443"), ToggleRule("@servers", "@staff:443/udp+5432/tcp")]
+    history.merge_pull_request("anna", changes, None, None)
+    assert list_bobs_services() == ({(443, "tcp"), (443, "udp")} if old_nodes else {(443, "udp"), (5432, "tcp")})
+    assert ("upgrade web1" in team.run("anna", "plan").screen) is bool(old_nodes)
+    history.invite("anna", "web9", [], None)
+
+    history.merge_pull_request("anna", [ToggleKey("@fronts", "members", ["web*", "@servers"])], None, None)
+    assert not meaning.has_cycle(history.world.history[-1])
+    history.merge_pull_request("anna", [DeleteItem("@staff", "members", "@bob")], None, None)
+    assert list_bobs_services() == set()
+
+    history.apply("anna", [ToggleRule("*", "anna-*:22"), ToggleRule("*", "anna-*:22/udp")], None, None, cuts_off=False)
+    assert all(team.has_path("anna", host) for host in HOSTS), "ssh needs TCP"
 
 
 @pytest.mark.parametrize("kind", [CutOffGuests, RetireGuests, EraseGuestKey])
