@@ -42,9 +42,11 @@ GUEST_NETS = {"hub1": ip_network("172.27.80.0/22"), "wiki": ip_network("172.27.8
 APPROVED = ("bob", "laptop")
 BY_TOKEN = ("web2", "web-admin", "web-7")
 GUEST_NAMES = ("bob", "web2", "web-admin", "anna-mac")  # a node has each of the first three too
-WORDS = (*APPROVED, *BY_TOKEN, "anna-mac", "anna", "wiki", "hub1", "*", "w*", "web*", "web-*", "anna*", "@bob", "@web")
+WORDS = (*APPROVED, *BY_TOKEN, "anna-mac", "anna", "wiki", "hub1", "*", "w*", "web*", "web-*", "anna*")
 ROUTES = ("", f"{OFFICE}", f"{OFFICE}=gw", f"{OFFICE}=g*", f"{OFFICE}=other")
-GROUPS = '["@bob"]\nmembers = ["bob", "anna*"]\n["@web"]\nmembers = ["web2", "web-admin"]\n'
+MEMBERS = {"@bob": ["bob", "anna*"], "@web": ["web2", "@admin"], "@admin": ["web-admin"], "@all": ["@bob", "@web"]}
+GROUPS = "".join(f'["{group}"]\nmembers = {json.dumps(members)}\n' for group, members in MEMBERS.items())
+RULE_PORTS = ("", ":*", ":22", ":443+23", ":400-500", ":22/tcp", ":22/udp+23", ":*/udp")
 
 
 class Device(NamedTuple):
@@ -135,11 +137,9 @@ class Scene:
         rng = self.rng
         rules = []
         for _ in range(rng.choice((0, 1, 3, 6))):
-            names = "+".join(rng.sample(WORDS, rng.choice((1, 1, 2))))
+            names = "+".join(rng.sample([*WORDS, *MEMBERS], rng.choice((1, 1, 2))))
             destination = rng.choice(("", "", f":{OFFICE}", ":192.168.7.0/25", ":192.168.7.200"))
-            rules.append(
-                names + destination + rng.choice(("", ":22", ":443+23", ":400-500", ":22/tcp", ":22/udp+23", ":*/udp"))
-            )
+            rules.append(names + destination + rng.choice(RULE_PORTS))
         return rules
 
     def make_file(self, rules: list[str], assertion: str = "") -> str:
@@ -275,6 +275,12 @@ def predict_lockouts(scene: Scene) -> dict[Probe, bool]:
     return verdicts
 
 
+def spell_out(word: str) -> list[str]:
+    if word not in MEMBERS:
+        return [word]
+    return [pattern for member in MEMBERS[word] for pattern in spell_out(member)]
+
+
 def is_described(probe: Probe, effects: list[str], verb: str) -> bool:
     """Return whether one of the plan's effects with this verb is about the probe's port, address and source."""
     for effect in effects:
@@ -285,7 +291,7 @@ def is_described(probe: Probe, effects: list[str], verb: str) -> bool:
         has_port = is_among(probe, ports) != ports.startswith("every")
         is_there = destination is None or probe.address in ip_network(destination)
         patterns = re.findall(r"[\w*@-]+", re.sub(r" \(.*?\)|, (also in|if) .*", "", sources))
-        patterns += {"@bob": ["bob", "anna*"], "@web": ["web2", "web-admin"]}.get(sources, [])
+        patterns = [pattern for word in patterns for pattern in spell_out(word)]
         if has_port and is_there and any(re.fullmatch(word.replace("*", ".*"), probe.source.name) for word in patterns):
             return True
     return False
