@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -14,13 +15,13 @@ import pytest
 from tests.interop import silent_members
 from tests.lab import Lab, Router, until, wesher_command
 from tests.lab.mesh import peer_keys, start
-from tests.tools.bench import fleet
+from tests.tools.bench import fleet, page
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.events import SLOT_S, Timetable
 from tests.tools.bench.first_ping import make_server
 from tests.tools.bench.measurements import Turn, run_turn, take_turns
 from tests.tools.bench.node import Program, cpu_seconds
-from tests.tools.bench.table import OURS, REFERENCE, Result, list_violations, make_rows
+from tests.tools.bench.table import GO_WESHER, OURS, REFERENCE, Result, list_violations, make_rows
 
 SIZE = 10
 WATCH_S = 3  # long enough for a few pings
@@ -151,6 +152,41 @@ def test_a_limit_is_met_only_by_measured_values(ours: list[float | str], passes:
     values = {OURS: ours, REFERENCE: [1]}
     columns = {title: [Result("time, s", value, limit=6) for value in column] for title, column in values.items()}
     assert len(list(list_violations(make_rows(columns)))) == (0 if passes else 1)
+
+
+def make_run(table: page.Table, count: int | None = None) -> dict[str, object]:
+    """Return a run with the first `count` results of a table that compares programs."""
+    names = list(table.lines.values())[:count]
+    values = {OURS: 3456, REFERENCE: 0.01234, "Nebula 1.11.0": "no tunnel", "Nebula 1.11.0, no relay": 1}
+    columns = {title: [Result(name, value) for name in names] for title, value in values.items()}
+    return {"caveat": None, "reference": GO_WESHER, "results": make_rows(columns)}
+
+
+def test_a_run_replaces_its_own_tables_in_the_page_and_nothing_else() -> None:
+    table = page.TABLES["idle"]
+    before = page.PAGE.read_text()
+    after = page.update_page(before, make_run(table))
+    (changed,) = [new for old, new in zip(before.split("\n\n"), after.split("\n\n"), strict=True) if new != old]
+    assert changed.splitlines()[1] == "| an idle node | wesher | Nebula 1.11.0 | the Go wesher |"
+    assert changed.splitlines()[3:] == [f"| {label} | 3,500 | no tunnel | 0.012 |" for label in table.lines]
+    assert all(f"<!-- bench: {name} -->" in after for name in page.TABLES)
+
+
+def test_neither_a_quick_run_nor_part_of_a_table_gets_into_the_page() -> None:
+    with pytest.raises(ValueError, match="too short"):
+        page.update_page("", make_run(page.TABLES["idle"]) | {"caveat": "a quick run is too short"})
+    with pytest.raises(ValueError, match="only a part"):
+        page.update_page("", make_run(page.TABLES["idle"], count=1))
+
+
+def test_the_benchmark_runs_every_command_of_the_owner() -> None:
+    command = [sys.executable, Path(fleet.__file__).with_name("owner_commands.py"), "8", "4", "1"]
+    measured = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    documented = re.findall(
+        r"(?m)^## wesher-owner (.+)", (page.CHECKOUT / "docs/reference/owner-commands.md").read_text()
+    )
+    assert "guest add" in documented
+    assert [name for name in documented if not any(f"{words} ".startswith(f"{name} ") for words in measured)] == []
 
 
 def test_the_model_of_a_fleet_waits_far_less_than_twice_as_long_for_twice_as_many_hosts() -> None:

@@ -20,11 +20,11 @@ from tests.lab.backends import CHOSEN
 from tests.lab.lab import PRIVATE
 from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
 from tests.tools.bench.machine import MachineSpecs, inspect_machine
-from tests.tools.bench.measurements import COMPARISON, Turn, list_measurements, run_batch, take_turns
+from tests.tools.bench.measurements import GROUPS, Turn, list_measurements, run_batch, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Contender, Program
 from tests.tools.bench.releases import CHECKOUT, Release, export, find_commit, provide_releases
-from tests.tools.bench.table import Result, Row, list_violations, make_rows, make_table
+from tests.tools.bench.table import GO_WESHER, Result, Row, list_violations, make_rows, make_table
 from tests.tools.bench.tailscale import Tailscale
 
 NAMES: Final = list(list_measurements((), 0))
@@ -73,6 +73,7 @@ def main() -> str | None:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="dist/bench.sh", description=__doc__)
+    groups = "; ".join(f"{group} stands for {','.join(names)}" for group, names in GROUPS.items())
     parser.add_argument("--wesher", metavar="BINARY", type=parse_program, help="measure this instead of the checkout")
     parser.add_argument(
         "--against",
@@ -89,7 +90,7 @@ def parse_arguments() -> argparse.Namespace:
         metavar="NAME,…",
         type=parse_names,
         default=NAMES,
-        help=f"choose among {', '.join(NAMES)}; comparison stands for {','.join(COMPARISON)}",
+        help=f"choose among {', '.join(NAMES)}; {groups}",
     )
     parser.add_argument(
         "--nodes",
@@ -138,12 +139,9 @@ def parse_program(text: str) -> Path:
 def parse_names(text: str) -> list[str]:
     names: list[str] = []
     for word in text.split(","):
-        if word == "comparison":
-            names += COMPARISON
-        else:
-            names.append(word)
+        names += GROUPS.get(word, [word])
     if not set(names) <= set(NAMES):
-        raise argparse.ArgumentTypeError(f"choose among comparison, {', '.join(NAMES)}")
+        raise argparse.ArgumentTypeError(f"choose among {', '.join([*GROUPS, *NAMES])}")
     return names
 
 
@@ -199,6 +197,8 @@ def write_files(rows: list[Row], failures: list[str], machine: MachineSpecs, opt
     """Write the results as JSON and as a table."""
     caveat = find_caveat(machine, options)
     run = {"date": time.strftime("%Y-%m-%d"), "arguments": sys.argv[1:], "machine": machine._asdict(), "caveat": caveat}
+    is_against_go = isinstance(options.against, Path) and Program(str(options.against), is_ours=False).is_go
+    run["reference"] = GO_WESHER if is_against_go else None
     text = json.dumps({**run, "failures": failures, "results": rows}, indent=2)
     (options.output / "results.json").write_text(text + "\n")
     warnings = [f"**Don't publish these figures: {caveat}.**"] if caveat else []

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from ipaddress import ip_network
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
@@ -28,6 +28,8 @@ MAX_MEMORY_MB: Final = 200
 MAX_READING_S: Final = 3
 MAX_GROWTH: Final = 12  # for ten times the nodes and guests
 MAX_REPORT_RATIO: Final = 1.2  # to `status`, in both time and memory
+
+SHAPE_SEED: Final = 1
 
 NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = OwnerEntry(bytes(32))
@@ -82,32 +84,38 @@ def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Resul
 
 
 def measure_fleet_model(program: Program, *, size: int, guests: int) -> Iterator[Result]:
-    """The program's own Python runs the model, so that it is about that release's commands."""
-    python = Path(program.path).with_name("python")
-    model = Path(__file__).with_name("fleet_model.py")
-    done = subprocess.run([python, "-I", model, str(size), str(guests)], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    for command, seconds in json.loads(done.stdout).items():
+    for command, seconds in _run_script(program, "fleet_model", size, guests).items():
         yield Result(f"modelled wait of wesher-owner {command}, s", seconds, size)
 
 
 def measure_reading_cost(program: Program, *, size: int) -> Iterator[Result]:
     """Measure the commands that only read, on `size` nodes and as many guests, and compare a tenth of that."""
-    python = Path(program.path).with_name("python")
-    # A release's Python is isolated, so it doesn't look for modules next to a script.
-    code = f"import sys; sys.path.append({str(Path(__file__).parent)!r}); import reading_cost; reading_cost.main()"
-    costs = {}
-    for count in (size // 10, size):
-        command = [python, "-IB", "-c", code, str(count), str(count)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        costs[count] = json.loads(done.stdout)
-
+    costs = {count: _run_script(program, "reading_cost", count, count) for count in (size // 10, size)}
     for command, cost in costs[size].items():
         growth = cost["cpu_s"] / costs[size // 10][command]["cpu_s"]
         yield Result(f"wesher-owner {command} with as many guests, CPU s", cost["cpu_s"], size, aim=MAX_READING_S)
         yield Result(f"wesher-owner {command} with as many guests, MB", cost["peak_mb"], size, aim=MAX_MEMORY_MB)
         yield Result(f"wesher-owner {command}, CPU time against a tenth of the size", growth, size, aim=MAX_GROWTH)
+
+
+def measure_owner_commands(program: Program, *, size: int) -> Iterator[Result]:
+    """Measure every command on an irregular mesh of `size` nodes and as many guests."""
+    for command, cost in _run_script(program, "owner_commands", size, size, SHAPE_SEED).items():
+        yield Result(f"wesher-owner {command}, CPU s", cost["cpu_s"], size)
+        yield Result(f"wesher-owner {command}, peak MB", cost["peak_mb"], size)
+
+
+def _run_script(program: Program, module: str, *arguments: int) -> dict[str, Any]:
+    """Run one of this module's neighbours with the program's own Python, so that it measures that release's commands,
+    and return the JSON that it prints."""
+    python = Path(program.path).with_name("python")
+    # A release's Python is isolated, so it doesn't look for modules next to a script.
+    code = f"import sys; sys.path.append({str(Path(__file__).parent)!r}); import {module}; {module}.main()"
+    done = subprocess.run(
+        [python, "-IB", "-c", code, *map(str, arguments)], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return dict(json.loads(done.stdout))
 
 
 def write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:

@@ -13,7 +13,7 @@ import heapq
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import replace
 from hashlib import sha256
@@ -67,6 +67,12 @@ def make_mesh_file(names: Sequence[str], guest_count: int) -> str:
         lines += [f"[{name}]", f'guest-of = "{HUB}"', f'address = "{GUEST_NET[number + 2]}"']
         lines.append(f'public-key = "{encode_key(make_key(name))}"')
     return "\n".join(lines) + "\n"
+
+
+def make_plan(settings: Mapping[str, str], values: Mapping[str, str]) -> protocol.Plan:
+    """Return the plan of a node that has these `settings`, and is to take these `values`."""
+    present = tuple((change.option.env_var, change.old) for change in list_changes(settings, values))
+    return protocol.Plan(present=present, digest="0" * 64)
 
 
 class Fleet:
@@ -139,7 +145,6 @@ class Fleet:
         return Outcome(0, protocol.encode(answer), "")
 
     def _answer(self, name: str, request: object) -> object:
-        settings = self._settings[name]
         if type(request).__module__ == diagnosis.__name__:
             return diagnosis.Steps(steps=())
 
@@ -152,9 +157,8 @@ class Fleet:
             case protocol.Apply():
                 self._settings[name] = dict(request.values)
             case protocol.GetPlan():
-                changes = list_changes(settings, dict.fromkeys(settings, "") | dict(request.values))
-                present = tuple((change.option.env_var, change.old) for change in changes)
-                return protocol.Plan(present=present, digest="0" * 64)
+                settings = self._settings[name]
+                return make_plan(settings, dict.fromkeys(settings, "") | dict(request.values))
             case protocol.ServeGuests():
                 self._guests = request.guests
             case protocol.AdmitProbe():

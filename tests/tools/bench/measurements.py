@@ -11,16 +11,22 @@ from multiprocessing.pool import ThreadPool
 from typing import Any, Final, NamedTuple
 
 from tests.lab import Kind
+from tests.tools.bench.commands import (
+    measure_commands,
+    measure_commands_in_crowd,
+    measure_host_commands,
+    measure_owner_start,
+)
 from tests.tools.bench.events import ABSENCES_S, RETAINED_S, measure_events
 from tests.tools.bench.first_ping import measure_first_ping
-from tests.tools.bench.fleet import measure_fleet, measure_fleet_model, measure_reading_cost
+from tests.tools.bench.fleet import measure_fleet, measure_fleet_model, measure_owner_commands, measure_reading_cost
 from tests.tools.bench.helper import measure_helper, measure_helper_start
 from tests.tools.bench.idle_traffic import measure_idle_traffic, measure_revocations
 from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
 from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_busy_pairs, measure_quiet_pairs, measure_two_homes
 from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Contender, Program, measure_commands, measure_mesh, measure_node
+from tests.tools.bench.node import Contender, Program, measure_mesh, measure_node
 from tests.tools.bench.record import measure_record_cost, measure_record_search
 from tests.tools.bench.relay import measure_packet_cost
 from tests.tools.bench.table import Result
@@ -31,9 +37,13 @@ from tests.tools.bench.throughput import measure_direct_transfer, measure_relaye
 SMALL: Final = 10  # up to this size, a mesh is measured three times
 JOIN_SIZES: Final = (100, 500)
 QUICK_MEMBERS: Final = 100
+LARGE_FLEET: Final = 300  # the scripted nodes take minutes for this many, and ten times as long for a thousand
 
-COMPARISON: Final = ("throughput", "relay", "no-udp", "events", "idle-traffic", "first-ping")
-"""What `--only comparison` stands for. Each of these has five rounds."""
+GROUPS: Final = {
+    "comparison": ("throughput", "relay", "no-udp", "events", "idle-traffic", "first-ping"),
+    "all-commands": ("commands", "crowd-commands", "host-commands", "owner-start", "owner-commands", "fleet-reading"),
+}
+"""The words of `--only` that stand for several measurements."""
 
 Step = Callable[[Any], Iterable[Result]]
 
@@ -68,6 +78,10 @@ def is_usual(contender: Contender) -> bool:
     return contender.has_relay if isinstance(contender, Nebula) else not has_peer_relay(contender)
 
 
+def is_wesher_or_nebula(contender: Contender) -> bool:
+    return is_usual(contender) and not isinstance(contender, Tailscale)
+
+
 def can_relay(contender: Contender) -> bool:
     return is_usual(contender) and is_not_go(contender)
 
@@ -92,8 +106,26 @@ class Measurement(NamedTuple):
 def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Measurement]:
     """Return the measurements by name. `mesh_sizes` count real nodes, and `members` those that a crowd plays."""
     return {
-        "commands": Measurement(is_wesher, [measure_commands] * 7, [measure_commands]),
-        "node": Measurement(is_wesher, [measure_node] * 21, [measure_node]),
+        "commands": Measurement(
+            is_wesher, [partial(measure_commands, runs=3)] * 3, [partial(measure_commands, runs=1)]
+        ),
+        "crowd-commands": Measurement(
+            is_this_wesher,
+            [partial(measure_commands_in_crowd, size=members)],
+            [partial(measure_commands_in_crowd, size=SMALL)],
+        ),
+        "host-commands": Measurement(is_installable, [measure_host_commands], [measure_host_commands]),
+        "owner-start": Measurement(
+            is_this_wesher,
+            [partial(measure_owner_start, size=size, runs=5) for size in (SMALL, members)],
+            [partial(measure_owner_start, size=SMALL, runs=1)],
+        ),
+        "owner-commands": Measurement(
+            is_this_wesher,
+            [partial(measure_owner_commands, size=size) for size in (SMALL, LARGE_FLEET)],
+            [partial(measure_owner_commands, size=SMALL)],
+        ),
+        "node": Measurement(is_wesher_or_nebula, [measure_node] * 7, [measure_node]),
         "throughput": Measurement(
             is_usual, [partial(measure_direct_transfer, seconds=5)] * 5, [partial(measure_direct_transfer, seconds=1)]
         ),

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,17 +23,6 @@ from tests.tools.bench.tailscale import Tailscale
 SETTLE_S = 5  # after a change, members have news for each other
 
 MAX_VICTIMS = 3  # nodes that are killed in a mesh
-
-COMMANDS = ("--version", "--help", "status")
-COMMAND_RUNS = 9
-
-TIMER = """
-import os, subprocess, sys
-_, status, usage = os.wait4(subprocess.Popen(sys.argv[1:], stdout=subprocess.DEVNULL).pid, 0)
-print(usage.ru_utime + usage.ru_stime)
-sys.exit(status != 0)
-"""
-"""The program that prints the CPU time of a command and its children, without what it takes to enter the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,24 +86,14 @@ class Program:
 Contender = Program | Nebula | Tailscale
 
 
-def measure_commands(program: Program) -> Iterator[Result]:
-    """Measure the commands in a mesh of two. The best run counts, because whatever else runs can only add to it."""
-    with Lab(2) as lab:
-        member, node = lab.nodes
-        start_first(program, member)
-        join(program, node, member)
-        for command in COMMANDS:
-            if command != "status" or not program.is_go:  # which would start a daemon
-                run = partial(member.run, sys.executable, "-Sc", TIMER, program.path, command, check=not program.is_go)
-                best_s = min(float(run().stdout) for _ in range(COMMAND_RUNS))
-                yield Result(f"CPU time of wesher {command}, ms", 1000 * best_s)
-
-
-def measure_node(program: Program) -> Iterator[Result]:
+def measure_node(program: Program | Nebula) -> Iterator[Result]:
     """Measure a node that joins another one."""
     with Lab(2) as lab:
         member, node = lab.nodes
-        start_first(program, member)
+        if isinstance(program, Program):
+            start_first(program, member)
+        else:
+            program.start_server(member, [node])
         time.sleep(SETTLE_S)
         yield Result("a new node starts and pings a member by name, s", join(program, node, member))
         yield Result("CPU time of the new node until then, s", cpu_seconds(node))
@@ -127,7 +105,7 @@ def measure_node(program: Program) -> Iterator[Result]:
         memory = read_memory(node)
         total = sum(memory.values()) - memory.get("wireguard-go", 0)
         yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
-        if not program.is_go:
+        if isinstance(program, Program) and not program.is_go:
             for role, size in memory.items():
                 yield Result(f"  {role}, MB", size)
 
@@ -185,13 +163,17 @@ def start_first(program: Program, node: Node) -> None:
     until(lambda: node.run("ss", "-Hltn", "sport = :7946").stdout, 20, "the first node listens")
 
 
-def join(program: Program, node: Node, member: Node) -> float:
+def join(program: Program | Nebula, node: Node, member: Node) -> float:
     """Start a node, and return the seconds until a member answers a ping to its name."""
     ping = ("ping", "-n", "-c1", "-i0.01", "-w20", member.name)  # with -w, ping sends until there is an answer
-    program.prepare(node)
+    if isinstance(program, Program):
+        program.prepare(node)
     began = time.perf_counter()
-    program.start(node, "--join", member.address)
-    until(lambda: member.name in managed_names(node), 60, "the member has a name", interval=0.002)
+    program.start_laptop(node, member)
+    if isinstance(program, Program):
+        until(lambda: member.name in managed_names(node), 60, "the member has a name", interval=0.002)
+    else:  # or the ping would take the default route, where the member answers ARP for any of its addresses
+        until(lambda: b"nebula" in node.read("/proc/1/net/route"), 60, "it has a route", interval=0.002)
     until(lambda: node.run(*ping, check=False).returncode == 0, 60, "the ping is answered")
     return time.perf_counter() - began
 

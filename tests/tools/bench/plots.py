@@ -1,10 +1,5 @@
-"""The benchmark's charts: the results by the number of members, and wesher next to Nebula and Tailscale.
+"""The benchmark's charts: the results by the number of members, and wesher next to Nebula and Tailscale."""
 
-`python -m tests.tools.bench.plots CHART.svg RESULTS.json...` draws the second from several runs.
-"""
-
-import json
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -34,9 +29,9 @@ PANELS = {
 
 
 def draw_by_size(rows: Sequence[Row], file: Path) -> None:
-    """Draw one panel for each value that was measured in meshes of several sizes."""
+    """Draw one panel for each value that was measured in meshes of three or more sizes."""
     names = [row["what"] for row in rows if row["members"] is not None]
-    names = [what for what in dict.fromkeys(names) if names.count(what) > 1]
+    names = [what for what in dict.fromkeys(names) if names.count(what) > 2]
     if not names:
         return
 
@@ -59,7 +54,7 @@ def draw_by_size(rows: Sequence[Row], file: Path) -> None:
 
 
 def draw_comparison(rows: Sequence[Row], file: Path) -> None:
-    """Draw each of the `PANELS` that has a value for wesher and a rival. Of several rows, the last one counts."""
+    """Draw each of the `PANELS` that has a value for wesher and a rival."""
     cells = {row["what"]: _select_bars(row) for row in rows}
     names = [what for what in PANELS if OURS in cells.get(what, ()) and len(cells[what]) > 1]
     if not names:
@@ -94,12 +89,3 @@ def _draw_bars(axes: Axes, cells: Row, title: str, unit: str) -> None:
     axes.invert_yaxis()
     axes.tick_params(length=0)
     axes.spines["bottom"].set_visible(False)
-
-
-if __name__ == "__main__":
-    chart, *files = map(Path, sys.argv[1:])
-    runs = [json.loads(file.read_text()) for file in files]
-    for run in runs:
-        if run["caveat"]:
-            sys.exit(f"these figures can't be published: {run['caveat']}")
-    draw_comparison([row for run in runs for row in run["results"]], chart)

@@ -9,6 +9,8 @@ OURS: Final = "ours"
 REFERENCE: Final = "reference"
 """The titles of the two columns that a ratio compares."""
 
+GO_WESHER: Final = "the Go wesher"
+
 NEBULA: Final = "Nebula"
 TAILSCALE: Final = "Tailscale"
 """Their titles go on with the version, and a variant's with a comma."""

@@ -93,14 +93,19 @@ class Host:
         return self.machine.run_ok("sh", "-ec", f"cd\n{commands}")
 
 
+def install(factory: MachineFactory, installer: Path) -> Machine:
+    """Return a machine that has wesher installed and is off again, for each `Host` to start with its disk."""
+    with factory.machine(installer.parent) as installed:
+        installed.run_ok("sh", "-ec", _INSTALL)
+        installed.run_ok("sync")
+    return installed
+
+
 def measure_team(program: Program, *, rounds: int, transfer_s: int) -> Iterator[Result]:
     """Measure the owner's commands, a guest's throughput, a server's boot, and the memory of the guests' hub."""
     assert program.installer is not None
     with MachineFactory(SUITES[0]) as factory, Lab(0) as lab, ExitStack() as stack:
-        with factory.machine(program.installer.parent) as installed:
-            installed.run_ok("sh", "-ec", _INSTALL)
-            installed.run_ok("sync")
-
+        installed = install(factory, program.installer)
         hosts = [Host(factory, lab, name, number, installed) for number, name in enumerate(("laptop", *SERVERS), 1)]
         for host in hosts:
             stack.enter_context(closing(host))

@@ -1,0 +1,211 @@
+"""`python -m tests.tools.bench.page RESULTS.json`: put a run's figures into docs/internals/performance.md.
+
+A comment such as `<!-- bench: idle -->` marks each paragraph that this writes. A table for which the run has nothing
+stays as it is, and one for which it has only some figures is an error, so that no table mixes two runs. It needs
+matplotlib for the chart, which dist/bench.sh has installed in /var/cache/wesher/bench.
+"""
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from tests.tools.bench.machine import MachineSpecs
+from tests.tools.bench.releases import CHECKOUT
+from tests.tools.bench.table import GO_WESHER, NEBULA, OURS, REFERENCE, TAILSCALE, Row, is_number
+
+PAGE: Final = CHECKOUT / "docs/internals/performance.md"
+
+
+class Column(NamedTuple):
+    """The values of the `program`, for the results whose names end in `unit`. Without a `size`, the first counts."""
+
+    heading: str
+    program: str = OURS
+    unit: str = ""
+    size: int | None = None
+
+
+class Table(NamedTuple):
+    """`lines` has the names of the results by their labels. Without `columns`, each program gets one."""
+
+    heading: str
+    lines: Mapping[str, str | tuple[str, ...]]
+    columns: Sequence[Column] = ()
+
+
+def _both_pings(event: str, where: str = "") -> tuple[str, ...]:
+    return tuple(f"{event} to first ping of {whom}{where}, s" for whom in ("a public node", "a node behind NAT"))
+
+
+def _label_commands(program: str, *commands: str) -> dict[str, str]:
+    return {f"`{command}`": f"{program} {command}" for command in commands}
+
+
+TABLES: Final = {
+    "throughput": Table(
+        "one TCP connection",
+        {
+            "direct, Mbit/s": "direct TCP, Mbit/s",
+            "through a relay, Mbit/s": "relayed TCP, Mbit/s",
+            "with UDP blocked, Mbit/s": "TCP with UDP blocked, Mbit/s",
+            "relayed per CPU second of the relay, Mbit": "  per CPU second of the relay's processes, Mbit",
+            "peak memory of the process that encrypts, MB": "  peak memory of the tunnel's process, direct, MB",
+        },
+    ),
+    "laptop": Table(
+        "after",
+        {
+            "waking": _both_pings("waking"),
+            "half a minute offline": _both_pings("back online"),
+            "a move to another network": _both_pings("move"),
+            "a reboot": _both_pings("reboot"),
+            "its first start": _both_pings("start behind NAT"),
+            "its first start, with UDP blocked": _both_pings("start behind NAT", ", UDP blocked"),
+        },
+    ),
+    "server": Table(
+        "seconds until a public node",
+        {
+            "starts and pings another": "a new node starts and pings a member by name, s",
+            "restarts and pings another": "a node restarts and pings a member by name, s",
+            "is killed and both others notice": "a node is killed and all others notice, s",
+        },
+    ),
+    "idle": Table(
+        "an idle node",
+        {
+            "behind NAT, MB of traffic per hour": "traffic of an idle node behind NAT, with an owner, MB/h",
+            "the same without an owner": "traffic of an idle node behind NAT, MB/h",
+            "public, kB sent per minute": "sent by an idle node in a minute, kB",
+            "public, CPU seconds per minute": "CPU time of an idle node in a minute, s",
+            "public, MB of memory without wireguard-go": "memory of an idle node without wireguard-go, MB",
+        },
+    ),
+    "commands": Table(
+        "CPU ms of `wesher`",
+        {
+            "Tab for a command": "Tab for a command of wesher",
+            "Tab for a node": "Tab for a node of wesher",
+            **_label_commands("wesher", "version", "status", "status --check", "why NODE", "graph --format dot"),
+        },
+        [Column("2 nodes", unit=", CPU ms", size=2), Column("1,000 nodes", unit=", CPU ms", size=1000)],
+    ),
+    "owner-start": Table(
+        "CPU ms of `wesher-owner`",
+        {
+            "Tab for a command": "Tab for a command of wesher-owner",
+            "Tab for a node": "Tab for a node of wesher-owner",
+            "the start of `apply`": "start of wesher-owner apply",
+        },
+        [Column("10 nodes", unit=", CPU ms", size=10), Column("1,000 nodes", unit=", CPU ms", size=1000)],
+    ),
+    "owner-commands": Table(
+        "`wesher-owner`",
+        _label_commands("wesher-owner", "status", "plan", "add", "revoke", "guest add", "apply", "upgrade", "init"),
+        [
+            Column("CPU s for 10 nodes", unit=", CPU s", size=10),
+            Column("for 300", unit=", CPU s", size=300),
+            Column("MB for 300", unit=", peak MB", size=300),
+        ],
+    ),
+    "reading": Table(
+        "1,000 nodes and 1,000 guests",
+        _label_commands("wesher-owner", "why", "plan --against", "status", "plan", "access", "report"),
+        [Column("CPU s", unit=" with as many guests, CPU s"), Column("MB", unit=" with as many guests, MB")],
+    ),
+    "team": Table(
+        "four servers",
+        {
+            "`wesher-owner plan`, s": "wesher-owner plan on real hosts, s",
+            "`apply` of one more rule to every node, s": "wesher-owner apply of a rule to all real hosts, s",
+            "`guest add` of a device that every node admits, s": "wesher-owner guest add that all real hosts admit, s",
+            "a server boots, until it answers a ping, s": "boot under systemd to first ping from a node, s",
+            "one TCP connection from a guest to a node, Mbit/s": "TCP from a guest through its hub to a node, Mbit/s",
+            "memory of the hub's units, MB": "memory of a hub with guests and names, without wireguard-go, MB",
+        },
+        [Column("measured")],
+    ),
+    "model": Table(
+        "200 servers, seconds",
+        _label_commands("modelled wait of wesher-owner", "plan", "apply", "guest add"),
+        [Column("**modelled**", unit=", s")],
+    ),
+}
+
+
+def update_page(text: str, run: Mapping[str, Any]) -> str:
+    """Return the page with the figures of this run. Raises ValueError if they can't be published or are incomplete."""
+    if run["caveat"]:
+        raise ValueError(f"these figures can't be published: {run['caveat']}")
+
+    programs = [Column("wesher")]
+    for title in run["results"][0]:
+        if title.startswith((NEBULA, TAILSCALE)) and not title.endswith("no relay"):
+            programs.append(Column(title, title))
+    if run["reference"] == GO_WESHER:
+        programs.append(Column(GO_WESHER, REFERENCE))
+
+    paragraphs = {}
+    for name, table in TABLES.items():
+        columns = table.columns or programs
+        is_comparison_without_rivals = not table.columns and len(programs) == 1
+        if not is_comparison_without_rivals and (paragraph := _format_table(table, columns, run["results"])):
+            paragraphs[name] = paragraph
+    if "throughput" in paragraphs:
+        paragraphs["machine"] = f"These tables are from one run. {MachineSpecs(**run['machine']).describe()}"
+
+    for name, paragraph in paragraphs.items():
+        before, marker, rest = text.partition(f"<!-- bench: {name} -->\n")
+        if not marker:
+            raise ValueError(f"the page has no place for {name}")
+        _, _, after = rest.partition("\n\n")
+        text = f"{before}{marker}{paragraph}\n\n{after}"
+    return text
+
+
+def _format_table(table: Table, columns: Sequence[Column], rows: Sequence[Row]) -> str:
+    """Return the table in Markdown, or "" if the run has none of our figures. Raises ValueError if it lacks some."""
+    lines = [[table.heading, *(column.heading for column in columns)], ["---"] * (1 + len(columns))]
+    missing = []
+    for label, names in table.lines.items():
+        cells = [_format_cell([names] if isinstance(names, str) else names, column, rows) for column in columns]
+        missing += [label for cell, column in zip(cells, columns, strict=True) if column.program == OURS and not cell]
+        lines.append([label, *cells])
+
+    if len(missing) == len(table.lines) * sum(column.program == OURS for column in columns):
+        return ""
+    if missing:
+        raise ValueError(f"the run has only a part of the table {table.heading!r}; it lacks: {'; '.join(missing)}")
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _format_cell(names: Sequence[str], column: Column, rows: Sequence[Row]) -> str:
+    """Return the values of these results with two significant digits, which is as many as a run can repeat."""
+    texts = []
+    for name in names:
+        matching = [row for row in rows if row["what"] == name + column.unit and column.size in (None, row["members"])]
+        value = matching[0][column.program] if matching else None
+        if is_number(value):
+            texts.append(f"{float(f'{value:.2g}'):,g}")
+        elif value is not None:
+            texts.append(value)
+    return ", ".join(texts)
+
+
+def main() -> str | None:
+    from tests.tools.bench.plots import draw_comparison
+
+    (file,) = sys.argv[1:]
+    run = json.loads(Path(file).read_text())
+    try:
+        PAGE.write_text(update_page(PAGE.read_text(), run))
+    except ValueError as error:
+        return str(error)
+    draw_comparison(run["results"], PAGE.parent / "figures/comparison.svg")
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main())
