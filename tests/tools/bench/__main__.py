@@ -7,7 +7,6 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 from subprocess import CalledProcessError
@@ -18,16 +17,17 @@ import click
 
 from tests.lab.backends import CHOSEN
 from tests.lab.lab import PRIVATE
+from tests.tools.bench.events import ABSENCES_S
 from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
 from tests.tools.bench.machine import MachineSpecs, inspect_machine
-from tests.tools.bench.measurements import GROUPS, Turn, list_measurements, run_batch, take_turns
+from tests.tools.bench.measurements import GROUPS, list_measurements, plan_batches, run_batch
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Contender, Program
 from tests.tools.bench.releases import CHECKOUT, Release, export, find_commit, provide_releases
 from tests.tools.bench.table import GO_WESHER, Result, Row, list_violations, make_rows, make_table
 from tests.tools.bench.tailscale import Tailscale
 
-NAMES: Final = list(list_measurements((), 0))
+NAMES: Final = list(list_measurements((), 0, 0))
 CROWD_SIZES: Final = range(10, 4001)  # enough for some to leave, and no more than `--max-peers` allows
 
 
@@ -52,7 +52,9 @@ def main() -> str | None:
         results = {contender.title: list[Result]() for contender in contenders}
         rows = []
         failures = []
-        bar = click.progressbar(plan_batches(options, contenders), label="Measuring", file=sys.stderr)
+        measurements = list_measurements(options.nodes, options.members, options.rounds)
+        plan = plan_batches({name: measurements[name] for name in options.only}, contenders, is_quick=options.quick)
+        bar = click.progressbar(plan, label="Measuring", file=sys.stderr)
         with open(options.output / "log.txt", "w", buffering=1) as log, redirect_stdout(log), bar as batches:
             for batch in batches:
                 for turn, (measured, failed) in zip(batch, run_batch(batch), strict=True):
@@ -105,6 +107,13 @@ def parse_arguments() -> argparse.Namespace:
         type=parse_members,
         default=DEFAULT_MAX_PEERS,
         help="the size of the large meshes (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        choices=range(1, len(ABSENCES_S) + 1),
+        default=len(ABSENCES_S),
+        help="how often to repeat each part of the comparison (default: %(default)s)",
     )
     parser.add_argument("--quick", action="store_true", help="use small meshes and short times, to see that all works")
     parser.add_argument(
@@ -173,17 +182,6 @@ def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
     if options.tailscale:
         contenders += [Tailscale(str(options.tailscale), has_peer_relay) for has_peer_relay in (False, True)]
     return contenders
-
-
-def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -> list[list[Turn]]:
-    """Return the turns in the order of `--only`, in batches that run at the same time."""
-    measurements = list_measurements(options.nodes, options.members)
-    batches = []
-    for name in options.only:
-        is_for, steps, quick, is_side_by_side = measurements[name]
-        turns = list(take_turns(name, quick if options.quick else steps, list(filter(is_for, contenders))))
-        batches += [turns] if is_side_by_side else [[turn] for turn in turns]
-    return batches
 
 
 def find_caveat(machine: MachineSpecs, options: argparse.Namespace) -> str | None:

@@ -5,8 +5,9 @@ A new row of the table is a `Result` that a step yields. Its ratio to the refere
 
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from multiprocessing.pool import ThreadPool
 from typing import Any, Final, NamedTuple
 
@@ -26,7 +27,7 @@ from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
 from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_busy_pairs, measure_quiet_pairs, measure_two_homes
 from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Contender, Program, measure_mesh, measure_node
+from tests.tools.bench.node import Contender, Program, measure_mesh, measure_node, measure_public_mesh
 from tests.tools.bench.record import measure_record_cost, measure_record_search
 from tests.tools.bench.relay import measure_packet_cost
 from tests.tools.bench.table import Result
@@ -40,7 +41,7 @@ QUICK_MEMBERS: Final = 100
 LARGE_FLEET: Final = 300  # the scripted nodes take minutes for this many, and ten times as long for a thousand
 
 GROUPS: Final = {
-    "comparison": ("throughput", "relay", "no-udp", "events", "idle-traffic", "first-ping"),
+    "comparison": ("events", "idle-traffic", "idle-public", "throughput", "relay", "no-udp", "first-ping", "node"),
     "all-commands": ("commands", "crowd-commands", "host-commands", "owner-start", "owner-commands", "fleet-reading"),
 }
 """The words of `--only` that stand for several measurements."""
@@ -53,7 +54,8 @@ def is_wesher(contender: Contender) -> bool:
 
 
 def is_not_go(contender: Contender) -> bool:
-    """The Go wesher has no helper, can't work behind NAT, and hangs when it joins more than a hundred members."""
+    """The Go wesher has no helper, can't work behind NAT, and hangs when it joins more than a hundred members. Its
+    tunnels are as fast as the WireGuard that it is given."""
     return not (isinstance(contender, Program) and contender.is_go)
 
 
@@ -100,15 +102,14 @@ class Measurement(NamedTuple):
     is_for: Callable[[Contender], bool]
     steps: Sequence[Step]
     quick: Sequence[Step]
-    is_side_by_side: bool = False  # all turns at once, for those that mostly wait
+    is_side_by_side: bool = False  # it mostly waits, so all its turns run at once, with those of neighbours like it
 
 
-def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Measurement]:
-    """Return the measurements by name. `mesh_sizes` count real nodes, and `members` those that a crowd plays."""
+def list_measurements(mesh_sizes: Sequence[int], members: int, rounds: int) -> dict[str, Measurement]:
+    """Return the measurements by name. `mesh_sizes` count real nodes, `members` those that a crowd plays, and `rounds`
+    is for the comparison with other programs."""
     return {
-        "commands": Measurement(
-            is_wesher, [partial(measure_commands, runs=3)] * 3, [partial(measure_commands, runs=1)]
-        ),
+        "commands": Measurement(is_wesher, [partial(measure_commands, runs=3)], [partial(measure_commands, runs=1)]),
         "crowd-commands": Measurement(
             is_this_wesher,
             [partial(measure_commands_in_crowd, size=members)],
@@ -125,9 +126,11 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             [partial(measure_owner_commands, size=size) for size in (SMALL, LARGE_FLEET)],
             [partial(measure_owner_commands, size=SMALL)],
         ),
-        "node": Measurement(is_wesher_or_nebula, [measure_node] * 7, [measure_node]),
+        "node": Measurement(is_wesher_or_nebula, [measure_node] * rounds, [measure_node]),
         "throughput": Measurement(
-            is_usual, [partial(measure_direct_transfer, seconds=5)] * 5, [partial(measure_direct_transfer, seconds=1)]
+            can_relay,
+            [partial(measure_direct_transfer, seconds=5)] * rounds,
+            [partial(measure_direct_transfer, seconds=1)],
         ),
         "mesh": _plan_meshes(mesh_sizes),
         "modules": Measurement(is_this_wesher, [measure_modules], [measure_modules]),
@@ -174,27 +177,33 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             ],
             [partial(measure_two_homes, kind=Kind.KEEP, seconds=1)],
         ),
-        "first-ping": Measurement(can_relay, [measure_first_ping] * 5, [measure_first_ping]),
+        "first-ping": Measurement(can_relay, [measure_first_ping] * rounds, [measure_first_ping]),
         "events": Measurement(
             can_relay,
-            [partial(measure_events, away_s=away_s, asleep_s=RETAINED_S + away_s) for away_s in ABSENCES_S],
+            [partial(measure_events, away_s=away_s, asleep_s=RETAINED_S + away_s) for away_s in ABSENCES_S[:rounds]],
             [partial(measure_events, away_s=2, asleep_s=1, use_s=1)],
             is_side_by_side=True,
         ),
         "relay": Measurement(
             has_any_relay,
-            [partial(measure_relayed_transfer, seconds=5)] * 5,
+            [partial(measure_relayed_transfer, seconds=5)] * rounds,
             [partial(measure_relayed_transfer, seconds=1)],
         ),
         "no-udp": Measurement(
             can_relay,
-            [partial(measure_transfer_without_udp, seconds=5)] * 5,
+            [partial(measure_transfer_without_udp, seconds=5)] * rounds,
             [partial(measure_transfer_without_udp, seconds=1)],
         ),
         "relay-packet": Measurement(
             is_ours, [partial(measure_packet_cost, rounds=500)] * 3, [partial(measure_packet_cost, rounds=100)]
         ),
-        "idle-traffic": _plan_idle_traffic(size=4, rounds=5),
+        "idle-traffic": _plan_idle_traffic(size=4, rounds=rounds),
+        "idle-public": Measurement(
+            is_wesher,
+            [partial(measure_public_mesh, size=4, idle_s=120)] * rounds,
+            [partial(measure_public_mesh, size=4, idle_s=5)],
+            is_side_by_side=True,
+        ),
         "idle-traffic-14": _plan_idle_traffic(size=14, rounds=1),
         "large-mesh": _plan_large_mesh(members, is_go=False),
         "large-go-mesh": _plan_large_mesh(members, is_go=True),
@@ -247,6 +256,19 @@ def take_turns(name: str, steps: Iterable[Step], contenders: Sequence[Contender]
         order = reversed(contenders) if number % 2 else contenders
         for contender in order:
             yield Turn(name, step, contender)
+
+
+def plan_batches(
+    measurements: Mapping[str, Measurement], contenders: Sequence[Contender], *, is_quick: bool
+) -> list[list[Turn]]:
+    """Return the turns in the order of the `measurements`, in batches that run at the same time."""
+    batches: list[list[Turn]] = []
+    for is_side_by_side, neighbours in groupby(measurements.items(), lambda item: item[1].is_side_by_side):
+        turns: list[Turn] = []
+        for name, (is_for, steps, quick, _) in neighbours:
+            turns += take_turns(name, quick if is_quick else steps, list(filter(is_for, contenders)))
+        batches += [turns] if is_side_by_side else [[turn] for turn in turns]
+    return batches
 
 
 def run_batch(turns: Sequence[Turn]) -> list[tuple[list[Result], list[str]]]:

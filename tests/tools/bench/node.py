@@ -21,6 +21,7 @@ from tests.tools.bench.table import OURS, REFERENCE, Result
 from tests.tools.bench.tailscale import Tailscale
 
 SETTLE_S = 5  # after a change, members have news for each other
+PAIR_SETTLE_S = 3  # which two nodes have exchanged sooner
 
 MAX_VICTIMS = 3  # nodes that are killed in a mesh
 
@@ -94,14 +95,14 @@ def measure_node(program: Program | Nebula) -> Iterator[Result]:
             start_first(program, member)
         else:
             program.start_server(member, [node])
-        time.sleep(SETTLE_S)
+        time.sleep(PAIR_SETTLE_S)
         yield Result("a new node starts and pings a member by name, s", join(program, node, member))
         yield Result("CPU time of the new node until then, s", cpu_seconds(node))
         node.daemons[-1].signal(signal.SIGTERM)
         node.daemons[-1].wait(30)
         yield Result("a node restarts and pings a member by name, s", join(program, node, member))
 
-        time.sleep(SETTLE_S)
+        time.sleep(PAIR_SETTLE_S)
         memory = read_memory(node)
         total = sum(memory.values()) - memory.get("wireguard-go", 0)
         yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
@@ -131,30 +132,45 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
         until(lambda: all(len(managed_names(node)) == size - 1 for node in lab.nodes), 300, "all nodes have all peers")
         took = time.perf_counter() - began
         yield Result("all nodes start at once and have all peers, s", took, size)
+        yield from _idle_and_kill(program, lab.nodes, idle_s)
 
-        time.sleep(SETTLE_S)
-        work_before = cpu_seconds(*lab.nodes)
-        sent_before = sent_bytes(*lab.nodes)
-        time.sleep(idle_s)
-        work = cpu_seconds(*lab.nodes) - work_before
-        sent = sent_bytes(*lab.nodes) - sent_before
-        assert_all_have_peers(lab.nodes)
-        minutes = size * idle_s / 60
-        yield Result("CPU time of an idle node in a minute, s", work / minutes, size)
-        yield Result("sent by an idle node in a minute, kB", sent / minutes / 1000, size)
 
-        alive = list(lab.nodes)
-        for _ in range(min(MAX_VICTIMS, size // 3)):
-            victim = alive.pop()
-            for pid in victim.inside.processes():
-                with suppress(ProcessLookupError):  # some end with their parent
-                    os.kill(pid, signal.SIGKILL)
-            took = until(
-                lambda dead=victim.name: all(program.notices_failure(node, dead) for node in alive),
-                120,
-                "all notice it",
-            )
-            yield Result("a node is killed and all others notice, s", took, size, aim={10: 6}.get(size))
+def measure_public_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]:
+    """Like `measure_mesh`, but without timing the start, so that other meshes can run meanwhile."""
+    with Lab(size) as lab:
+        first, *others = lab.nodes
+        start_first(program, first)
+        for node in others:
+            join(program, node, first)
+        until(lambda: all(len(managed_names(node)) == size - 1 for node in lab.nodes), 300, "all nodes have all peers")
+        yield from _idle_and_kill(program, lab.nodes, idle_s)
+
+
+def _idle_and_kill(program: Program, nodes: Sequence[Node], idle_s: float) -> Iterator[Result]:
+    size = len(nodes)
+    time.sleep(SETTLE_S)
+    work_before = cpu_seconds(*nodes)
+    sent_before = sent_bytes(*nodes)
+    time.sleep(idle_s)
+    work = cpu_seconds(*nodes) - work_before
+    sent = sent_bytes(*nodes) - sent_before
+    assert_all_have_peers(nodes)
+    minutes = size * idle_s / 60
+    yield Result("CPU time of an idle node in a minute, s", work / minutes, size)
+    yield Result("sent by an idle node in a minute, kB", sent / minutes / 1000, size)
+
+    alive = list(nodes)
+    for _ in range(min(MAX_VICTIMS, size // 3)):
+        victim = alive.pop()
+        for pid in victim.inside.processes():
+            with suppress(ProcessLookupError):  # some end with their parent
+                os.kill(pid, signal.SIGKILL)
+        took = until(
+            lambda dead=victim.name: all(program.notices_failure(node, dead) for node in alive),
+            120,
+            "all notice it",
+        )
+        yield Result("a node is killed and all others notice, s", took, size, aim={10: 6}.get(size))
 
 
 def start_first(program: Program, node: Node) -> None:

@@ -1,4 +1,4 @@
-"""`python -m tests.tools.bench.page RESULTS.json`: put a run's figures into docs/internals/performance.md.
+"""`python -m tests.tools.bench.page RESULTS.json`: put a run's figures into performance.md and the README.
 
 A comment such as `<!-- bench: idle -->` marks each paragraph that this writes. A table for which the run has nothing
 stays as it is, and one for which it has only some figures is an error, so that no table mixes two runs. It needs
@@ -16,6 +16,7 @@ from tests.tools.bench.releases import CHECKOUT
 from tests.tools.bench.table import GO_WESHER, NEBULA, OURS, REFERENCE, TAILSCALE, Row, is_number
 
 PAGE: Final = CHECKOUT / "docs/internals/performance.md"
+README: Final = CHECKOUT / "README.md"
 
 
 class Column(NamedTuple):
@@ -50,7 +51,6 @@ TABLES: Final = {
             "direct, Mbit/s": "direct TCP, Mbit/s",
             "through a relay, Mbit/s": "relayed TCP, Mbit/s",
             "with UDP blocked, Mbit/s": "TCP with UDP blocked, Mbit/s",
-            "relayed per CPU second of the relay, Mbit": "  per CPU second of the relay's processes, Mbit",
             "peak memory of the process that encrypts, MB": "  peak memory of the tunnel's process, direct, MB",
         },
     ),
@@ -70,7 +70,7 @@ TABLES: Final = {
         {
             "starts and pings another": "a new node starts and pings a member by name, s",
             "restarts and pings another": "a node restarts and pings a member by name, s",
-            "is killed and both others notice": "a node is killed and all others notice, s",
+            "is killed and all three others notice": "a node is killed and all others notice, s",
         },
     ),
     "idle": Table(
@@ -135,8 +135,8 @@ TABLES: Final = {
 }
 
 
-def update_page(text: str, run: Mapping[str, Any]) -> str:
-    """Return the page with the figures of this run. Raises ValueError if they can't be published or are incomplete."""
+def make_paragraphs(run: Mapping[str, Any]) -> dict[str, str]:
+    """Return what this run has figures for, by name. Raises ValueError if they can't be published or are incomplete."""
     if run["caveat"]:
         raise ValueError(f"these figures can't be published: {run['caveat']}")
 
@@ -153,24 +153,54 @@ def update_page(text: str, run: Mapping[str, Any]) -> str:
         is_comparison_without_rivals = not table.columns and len(programs) == 1
         if not is_comparison_without_rivals and (paragraph := _format_table(table, columns, run["results"])):
             paragraphs[name] = paragraph
-    if "throughput" in paragraphs:
-        paragraphs["machine"] = f"These tables are from one run. {MachineSpecs(**run['machine']).describe()}"
 
+    compared = [name for name, table in TABLES.items() if not table.columns]
+    if paragraphs.keys() & compared:
+        nebula = next((column for column in programs if column.program.startswith(NEBULA)), None)
+        if nebula is None or run["reference"] != GO_WESHER or not paragraphs.keys() >= set(compared):
+            raise ValueError("the comparison must be one whole run with both Nebula and the Go wesher")
+        paragraphs["machine"] = MachineSpecs(**run["machine"]).describe()
+        paragraphs["headline"] = _write_headline(run["results"], nebula)
+    return paragraphs
+
+
+def insert_paragraphs(text: str, paragraphs: Mapping[str, str]) -> str:
+    """Return the text with these paragraphs in place of those that are marked with their names."""
     for name, paragraph in paragraphs.items():
         before, marker, rest = text.partition(f"<!-- bench: {name} -->\n")
-        if not marker:
-            raise ValueError(f"the page has no place for {name}")
-        _, _, after = rest.partition("\n\n")
-        text = f"{before}{marker}{paragraph}\n\n{after}"
+        if marker:
+            _, _, after = rest.partition("\n\n")
+            text = f"{before}{marker}{paragraph}\n\n{after}"
     return text
+
+
+def _write_headline(rows: Sequence[Row], nebula: Column) -> str:
+    """Return a paragraph that judges nothing, so that it stays true whatever the figures are."""
+
+    def compare(name: str, unit: str) -> str:
+        ours = _format_cell([name], Column("wesher"), rows)
+        theirs = _format_cell([name], nebula, rows)
+        if not theirs:
+            raise ValueError(f"{nebula.heading} has no figure for: {name}")
+        return f"{ours} {unit} ({theirs})"
+
+    return (
+        f"In [our benchmark](docs/internals/performance.md), with {nebula.heading} in brackets, a direct tunnel "
+        f"carries {compare('direct TCP, Mbit/s', 'Mbit/s')}, and a laptop is back "
+        f"{compare('waking to first ping of a node behind NAT, s', 's')} after waking. An idle laptop uses "
+        f"{compare('traffic of an idle node behind NAT, with an owner, MB/h', 'MB')} of traffic per hour, and a node "
+        f"{compare('memory of an idle node without wireguard-go, MB', 'MB')} of memory."
+    )
 
 
 def _format_table(table: Table, columns: Sequence[Column], rows: Sequence[Row]) -> str:
     """Return the table in Markdown, or "" if the run has none of our figures. Raises ValueError if it lacks some."""
+    names = [name for line in table.lines.values() for name in _list_names(line)]
+    columns = [column for column in columns if column.program == OURS or _format_cell(names, column, rows)]
     lines = [[table.heading, *(column.heading for column in columns)], ["---"] * (1 + len(columns))]
     missing = []
-    for label, names in table.lines.items():
-        cells = [_format_cell([names] if isinstance(names, str) else names, column, rows) for column in columns]
+    for label, line in table.lines.items():
+        cells = [_format_cell(_list_names(line), column, rows) for column in columns]
         missing += [label for cell, column in zip(cells, columns, strict=True) if column.program == OURS and not cell]
         lines.append([label, *cells])
 
@@ -179,6 +209,10 @@ def _format_table(table: Table, columns: Sequence[Column], rows: Sequence[Row]) 
     if missing:
         raise ValueError(f"the run has only a part of the table {table.heading!r}; it lacks: {'; '.join(missing)}")
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _list_names(line: str | tuple[str, ...]) -> Sequence[str]:
+    return [line] if isinstance(line, str) else line
 
 
 def _format_cell(names: Sequence[str], column: Column, rows: Sequence[Row]) -> str:
@@ -200,10 +234,15 @@ def main() -> str | None:
     (file,) = sys.argv[1:]
     run = json.loads(Path(file).read_text())
     try:
-        PAGE.write_text(update_page(PAGE.read_text(), run))
+        paragraphs = make_paragraphs(run)
     except ValueError as error:
         return str(error)
-    draw_comparison(run["results"], PAGE.parent / "figures/comparison.svg")
+
+    for page in (PAGE, README):
+        page.write_text(insert_paragraphs(page.read_text(), paragraphs))
+    if "headline" in paragraphs:
+        draw_comparison(run["results"], PAGE.parent / "figures/comparison.svg")
+    print(f"updated: {', '.join(paragraphs) or 'nothing'}")
     return None
 
 
