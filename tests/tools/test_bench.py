@@ -7,20 +7,23 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.interop import silent_members
 from tests.lab import Lab, Router, until, wesher_command
 from tests.lab.mesh import peer_keys, start
-from tests.tools.bench import fleet, page
+from tests.tools.bench import commands, fleet, page
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.events import SLOT_S, Timetable
 from tests.tools.bench.first_ping import make_server
-from tests.tools.bench.measurements import Turn, run_turn, take_turns
+from tests.tools.bench.machine import MachineSpecs
+from tests.tools.bench.measurements import Turn, list_measurements, plan_batches, run_turn, take_turns
 from tests.tools.bench.node import Program, cpu_seconds
+from tests.tools.bench.releases import CHECKOUT
 from tests.tools.bench.table import GO_WESHER, OURS, REFERENCE, Result, list_violations, make_rows
 
 SIZE = 10
@@ -154,39 +157,71 @@ def test_a_limit_is_met_only_by_measured_values(ours: list[float | str], passes:
     assert len(list(list_violations(make_rows(columns)))) == (0 if passes else 1)
 
 
-def make_run(table: page.Table, count: int | None = None) -> dict[str, object]:
-    """Return a run with the first `count` results of a table that compares programs."""
-    names = list(table.lines.values())[:count]
+def test_only_neighbours_that_mostly_wait_run_at_the_same_time() -> None:
+    measurements = list_measurements((), 0, rounds=1)
+    chosen = {name: measurements[name] for name in ("idle-public", "events", "node", "revocations")}
+    program = Program(wesher_command(), is_ours=True)
+    batches = plan_batches(chosen, [program], is_quick=False)
+    assert [[turn.name for turn in batch] for batch in batches] == [
+        ["idle-public", "events"],
+        ["node"],
+        ["revocations"],
+    ]
+
+
+def make_comparison(*tables: str) -> dict[str, Any]:
+    """Return a run with the results of these tables."""
+    lines = [line for table in tables for line in page.TABLES[table].lines.values()]
+    names = [name for line in lines for name in page.list_names(line)]
     values = {OURS: 3456, REFERENCE: 0.01234, "Nebula 1.11.0": "no tunnel", "Nebula 1.11.0, no relay": 1}
     columns = {title: [Result(name, value) for name in names] for title, value in values.items()}
-    return {"caveat": None, "reference": GO_WESHER, "results": make_rows(columns)}
+    machine = MachineSpecs("kernel", "6.1", 2, "kvm")._asdict()
+    return {"caveat": None, "reference": GO_WESHER, "machine": machine, "results": make_rows(columns)}
 
 
-def test_a_run_replaces_its_own_tables_in_the_page_and_nothing_else() -> None:
-    table = page.TABLES["idle"]
-    before = page.PAGE.read_text()
-    after = page.update_page(before, make_run(table))
-    (changed,) = [new for old, new in zip(before.split("\n\n"), after.split("\n\n"), strict=True) if new != old]
-    assert changed.splitlines()[1] == "| an idle node | wesher | Nebula 1.11.0 | the Go wesher |"
-    assert changed.splitlines()[3:] == [f"| {label} | 3,500 | no tunnel | 0.012 |" for label in table.lines]
+def test_a_run_replaces_its_own_paragraphs_and_nothing_else() -> None:
+    paragraphs = page.make_paragraphs(make_comparison(*page.COMPARED))
+    heading, _, *lines = paragraphs["idle"].splitlines()
+    assert heading == "| an idle node | wesher | Nebula 1.11.0 | the Go wesher |"
+    assert lines == [f"| {label} | 3,500 | no tunnel | 0.012 |" for label in page.TABLES["idle"].lines]
+    assert "carries 3,500 Mbit/s (no tunnel)" in paragraphs["headline"]
+
+    before = page.PAGE.read_text() + page.README.read_text()
+    after = page.insert_paragraphs(before, paragraphs)
+    changed = set(after.split("\n\n")) - set(before.split("\n\n"))
+    assert changed == {f"<!-- bench: {name} -->\n{paragraph}" for name, paragraph in paragraphs.items()}
+    assert after.count("\n\n") == before.count("\n\n")
     assert all(f"<!-- bench: {name} -->" in after for name in page.TABLES)
 
 
-def test_neither_a_quick_run_nor_part_of_a_table_gets_into_the_page() -> None:
+def test_neither_a_quick_run_nor_a_part_of_one_gets_into_the_page() -> None:
+    run = make_comparison(*page.COMPARED)
     with pytest.raises(ValueError, match="too short"):
-        page.update_page("", make_run(page.TABLES["idle"]) | {"caveat": "a quick run is too short"})
+        page.make_paragraphs(run | {"caveat": "a quick run is too short"})
     with pytest.raises(ValueError, match="only a part"):
-        page.update_page("", make_run(page.TABLES["idle"], count=1))
+        page.make_paragraphs(run | {"results": run["results"][1:]})
+    with pytest.raises(ValueError, match="one whole run"):
+        page.make_paragraphs(make_comparison("idle"))
+    with pytest.raises(ValueError, match="one whole run"):
+        page.make_paragraphs(run | {"reference": None})
+
+
+def list_unmeasured(program: str, reference: str, measured: Collection[str]) -> list[str]:
+    """Return the commands in a reference page with which none of the `measured` command lines begins."""
+    documented = re.findall(rf"(?m)^## {program} (.+)", (CHECKOUT / "docs/reference" / reference).read_text())
+    assert "guest add" in documented
+    return [name for name in documented if not any(f"{words} ".startswith(f"{name} ") for words in measured)]
 
 
 def test_the_benchmark_runs_every_command_of_the_owner() -> None:
     command = [sys.executable, Path(fleet.__file__).with_name("owner_commands.py"), "8", "4", "1"]
     measured = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
-    documented = re.findall(
-        r"(?m)^## wesher-owner (.+)", (page.CHECKOUT / "docs/reference/owner-commands.md").read_text()
-    )
-    assert "guest add" in documented
-    assert [name for name in documented if not any(f"{words} ".startswith(f"{name} ") for words in measured)] == []
+    assert list_unmeasured("wesher-owner", "owner-commands.md", measured) == []
+
+
+def test_the_benchmark_lists_every_command_of_a_node_that_is_not_a_daemon() -> None:
+    measured = [*commands.READING, *commands.ABOUT_THE_ABSENT, *commands.ON_A_HOST.values()]
+    assert list_unmeasured("wesher", "commands.md", measured) == ["wireguard-go"]
 
 
 def test_the_model_of_a_fleet_waits_far_less_than_twice_as_long_for_twice_as_many_hosts() -> None:

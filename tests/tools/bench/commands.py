@@ -40,7 +40,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
 
 _ALSO_IN_GO: Final = ("--version", "--help")
 _WITH_JSON: Final = ("status", "status --check", "members", "graph", "events --no-follow", "key list", "key show")
-_READING: Final = (
+READING: Final = (
     "version",
     "help status",
     *(f"{command}{output}" for command in _WITH_JSON for output in ("", " --json")),
@@ -56,10 +56,11 @@ _READING: Final = (
     "key rotate --dry-run",
     "release-name",
 )
+ABOUT_THE_ABSENT: Final = ("forget", "release-name")
 _UNANSWERED_BY_A_CROWD: Final = ("status --check", "ping", "why", "key")
 """A crowd answers no ping through a tunnel and no question about keys, so these may report that."""
 
-_ON_A_HOST: Final = {
+ON_A_HOST: Final = {
     "join": "join </root/token",
     "check": "check",
     "check --json": "check --json",
@@ -106,13 +107,13 @@ def measure_commands_in_crowd(program: Program, *, size: int) -> Iterator[Result
             crowd.leave(member)
 
         yield from _time_reading_commands(program, node, crowd.members[-1].name, size=size, runs=1)
-        for command, member in zip(("forget", "release-name"), absent, strict=True):
+        for command, member in zip(ABOUT_THE_ABSENT, absent, strict=True):
             cpu_ms = _time_best_run(node, f"{program.path} {command} {member.name}", 1)
             yield Result(f"wesher {command} NODE, CPU ms", cpu_ms, size)
 
 
 def _time_reading_commands(program: Program, node: Node, other: str, *, size: int, runs: int) -> Iterator[Result]:
-    for command in _READING:
+    for command in READING:
         may_fail = size > 2 and command.startswith(_UNANSWERED_BY_A_CROWD)
         line = f"{program.path} {command.replace('NODE', other)}"
         yield Result(f"wesher {command}, CPU ms", _time_best_run(node, line, runs, may_fail=may_fail), size)
@@ -153,7 +154,7 @@ def measure_host_commands(program: Program) -> Iterator[Result]:
         host.machine.write("/root/token", first.run("wesher invite"))
         host.machine.write("/root/mesh.toml", '[web1]\nallow = ["db1:443"]\n')
 
-        for command, words in _ON_A_HOST.items():
+        for command, words in ON_A_HOST.items():
             cpu_ms = host.machine.run_ok("/opt/wesher/current/bin/python", "-c", TIMER, f"wesher {words}")
             yield Result(f"wesher {command}, CPU ms", float(cpu_ms), len(hosts))
 

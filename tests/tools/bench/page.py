@@ -133,6 +133,7 @@ TABLES: Final = {
         [Column("**modelled**", unit=", s")],
     ),
 }
+COMPARED: Final = {name for name, table in TABLES.items() if not table.columns}
 
 
 def make_paragraphs(run: Mapping[str, Any]) -> dict[str, str]:
@@ -154,10 +155,9 @@ def make_paragraphs(run: Mapping[str, Any]) -> dict[str, str]:
         if not is_comparison_without_rivals and (paragraph := _format_table(table, columns, run["results"])):
             paragraphs[name] = paragraph
 
-    compared = [name for name, table in TABLES.items() if not table.columns]
-    if paragraphs.keys() & compared:
+    if paragraphs.keys() & COMPARED:
         nebula = next((column for column in programs if column.program.startswith(NEBULA)), None)
-        if nebula is None or run["reference"] != GO_WESHER or not paragraphs.keys() >= set(compared):
+        if nebula is None or run["reference"] != GO_WESHER or not paragraphs.keys() >= COMPARED:
             raise ValueError("the comparison must be one whole run with both Nebula and the Go wesher")
         paragraphs["machine"] = MachineSpecs(**run["machine"]).describe()
         paragraphs["headline"] = _write_headline(run["results"], nebula)
@@ -195,12 +195,12 @@ def _write_headline(rows: Sequence[Row], nebula: Column) -> str:
 
 def _format_table(table: Table, columns: Sequence[Column], rows: Sequence[Row]) -> str:
     """Return the table in Markdown, or "" if the run has none of our figures. Raises ValueError if it lacks some."""
-    names = [name for line in table.lines.values() for name in _list_names(line)]
+    names = [name for line in table.lines.values() for name in list_names(line)]
     columns = [column for column in columns if column.program == OURS or _format_cell(names, column, rows)]
     lines = [[table.heading, *(column.heading for column in columns)], ["---"] * (1 + len(columns))]
     missing = []
     for label, line in table.lines.items():
-        cells = [_format_cell(_list_names(line), column, rows) for column in columns]
+        cells = [_format_cell(list_names(line), column, rows) for column in columns]
         missing += [label for cell, column in zip(cells, columns, strict=True) if column.program == OURS and not cell]
         lines.append([label, *cells])
 
@@ -211,7 +211,7 @@ def _format_table(table: Table, columns: Sequence[Column], rows: Sequence[Row]) 
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def _list_names(line: str | tuple[str, ...]) -> Sequence[str]:
+def list_names(line: str | tuple[str, ...]) -> Sequence[str]:
     return [line] if isinstance(line, str) else line
 
 
