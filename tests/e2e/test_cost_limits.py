@@ -39,7 +39,13 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
             id="launcher",
         ),
         pytest.param(AGENT, {"click", "dns", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
-        *(pytest.param(COMMAND.format(name), {"dns"}, id=name) for name in ("check", "gateway", "guest", "why")),
+        *(pytest.param(COMMAND.format(name), {"dns"}, id=name) for name in ("check", "gateway")),
+        pytest.param("import wesher.cli.troubleshooting.why.explanation", {"dns"}, id="why"),
+        pytest.param("import wesher.admin.guests.manual", {"dns"}, id="guest"),
+        *(
+            pytest.param(COMMAND.format(name), {"wesher.admin.diagnosis", "wesher.gateway"}, id=f"Tab after {name}")
+            for name in ("guest", "why")
+        ),
     ],
 )
 @pytest.mark.smoke

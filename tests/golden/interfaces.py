@@ -33,7 +33,8 @@ from wesher.agent.mesh.peer_selection import make_refusal
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
 from wesher.cli.setup import guest
-from wesher.cli.troubleshooting import check, connections, status, why
+from wesher.cli.troubleshooting import check, connections, status
+from wesher.cli.troubleshooting.why.command import why
 from wesher.common.config.options import HELPER_OPTIONS, LOG_OPTIONS
 from wesher.common.connections.entries import Connection, Excerpt, Gap, Visit
 from wesher.common.findings import CHECK_LEVELS, STEP_STATES, Finding, problem, warning
@@ -157,7 +158,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
         "admin.diagnosis.question._describe_held_name": [],
         "admin.diagnosis.question.examine_target": (_TEXT, steps),
     }
-    yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
+    yield "why", _run(why, examined, node=_TEXT, other=None, daemon=MagicMock())
 
     host = {"admin.diagnosis.checkup.check_health": Checkup([problem(_TEXT)], [warning(_TEXT)])}
     yield "status --check", _run(status.status, host, check=True, watch=False, daemon=MagicMock())

@@ -21,7 +21,7 @@ from tests.unit.cli.graphs import EVIL, MIXED
 from tests.unit.cli.terminal import KEY, ROOT, Terminal
 from tests.unit.command_line import Run
 from wesher.admin.diagnosis.proof import Proof
-from wesher.cli.troubleshooting import why
+from wesher.cli.troubleshooting.why import pings
 from wesher.common.service import running_helper
 from wesher.common.wording.faults import Fault
 
@@ -482,7 +482,7 @@ def test_a_test_of_all_tunnels_fails_if_there_is_none(run, daemon_answers):
 
 
 def test_a_broken_tunnel_has_the_exit_status_of_any_other_problem(run, daemon_answers, monkeypatch):
-    monkeypatch.setattr(why, "prove_tunnels", lambda peers, _: {peer.name: Proof(None) for peer in peers})
+    monkeypatch.setattr(pings, "prove_tunnels", lambda peers, _: {peer.name: Proof(None) for peer in peers})
     daemon_answers["/status"] = status_answers.status(
         status_answers.peer(), refused=(status_answers.refusal("weak", "PEER_WEAK_KEY"),)
     )

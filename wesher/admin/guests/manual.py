@@ -164,13 +164,6 @@ def remove(name: str) -> list[str]:
     return warnings
 
 
-def serve_names() -> None:
-    """Become the guests' name server."""
-    from wesher.gateway.names.server import serve  # noqa: PLC0415 - no other command needs it
-
-    serve()
-
-
 def _find_public_host(daemon: Daemon) -> str:
     """Return the address that this node advertises, in brackets if it is IPv6. Raises CommandError if a phone can't
     reach it."""

@@ -1,4 +1,7 @@
-"""`wesher guest` connects phones and laptops that run the official WireGuard app (admin/guests/manual.py)."""
+"""`wesher guest` connects phones and laptops that run the official WireGuard app (admin/guests/manual.py).
+
+Each command imports its own code, because the name server would keep all of it in memory, and a Tab would wait for it.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,6 @@ import click
 
 from privhelper.addressing import Network
 from wesher.admin.control.daemon import Daemon
-from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
-from wesher.admin.guests import link as guest_link
-from wesher.admin.guests import manual
 from wesher.admin.guests.listing import list_guests
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.tables import tabulate_guests
@@ -132,6 +132,9 @@ def guest_add(
 
     In an IPv4 mesh with an owner, use `wesher-owner guest add` instead.
     """
+    from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
+    from wesher.admin.guests import manual
+
     make_output_private()
     host, port = endpoint or ("", _NO_PORT)
     wanted = manual.NewGuest(name=name, host=host, port=port, reach=reach, net=net, has_names=names, has_exit=has_exit)
@@ -155,6 +158,8 @@ def guest_add(
 @click.option("--json", "as_json", is_flag=True, help="Print the guests as JSON.")
 def guest_list(*, as_json: bool) -> None:
     """List this node's guests and their last handshakes."""
+    from wesher.admin.guests import link as guest_link
+
     with guest_link.lock_file() as text:
         guests, problem = list_guests(text)
 
@@ -176,6 +181,8 @@ def guest_remove(name: str) -> None:
     Removing the last one also removes the guests' interface, unless the mesh file manages it. A guest from the mesh
     file comes back with the next `wesher-owner apply`, unless you remove it there too.
     """
+    from wesher.admin.guests import manual
+
     try:
         warnings = manual.remove(name)
     except ValueError as error:
@@ -188,4 +195,6 @@ def guest_remove(name: str) -> None:
 @guest.command("serve-names", hidden=True)
 def guest_serve_names() -> None:
     """Answer the guests' DNS queries. `wesher gateway` starts this when a guest has names."""
-    manual.serve_names()
+    from wesher.admin.guests.name_server import serve_names
+
+    serve_names()

@@ -1,85 +1,25 @@
-"""`wesher why` explains why two nodes cannot talk, and `wesher ping` tests tunnels."""
+"""The output of `wesher ping`."""
 
 from __future__ import annotations
 
-import json
-import sys
 from collections.abc import Mapping, Sequence
 
-import click
-
-from wesher.admin.connections.search import describe_recent_refusal
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
-from wesher.admin.diagnosis.question import Examination, examine_path
-from wesher.admin.diagnosis.steps import find_cause, format_steps
 from wesher.admin.diagnosis.targets import try_direct_path
-from wesher.cli.options import complete_member, pass_daemon
-from wesher.cli.terminal import render, show, show_text
-from wesher.common.findings import STEP_STATES, Finding, Severity
+from wesher.cli.terminal import show
 from wesher.common.host.reader import enable
-from wesher.common.host.root_calls import FOR_DEVICES, FOR_DIAGNOSIS, RootCall
+from wesher.common.host.root_calls import FOR_DIAGNOSIS
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
-from wesher.common.wording.faults import Diagnosis
 from wesher.common.wording.text import Name, abbreviate_list
 
 
-@click.command()
-@click.argument("node", shell_complete=complete_member)
-@click.argument("other", required=False, shell_complete=complete_member)
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-@pass_daemon
-def why(*, node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
-    """Checks each step from gossip to the tunnel, from both ends, and prints the fix for the first one that is broken.
-    With OTHER, checks the tunnel between those two nodes instead. NODE can also be the address of a host in a subnet,
-    or of one that is not in the mesh. With NODE:PORT or NODE PORT, also connects to that TCP port. For a guest
-    of the mesh file, checks its path to this node, and whether the access rules open PORT to it.
-
-    Takes a few seconds, or up to a minute for a guest that this node serves. Needs root or the agent's group. The exit
-    status is 4 if a step is broken.
-    """
-    enable(*FOR_DEVICES, RootCall.LIST_GUESTS, RootCall.READ_INGRESS)
-    refusals = describe_recent_refusal(daemon.interface, node.partition(":")[0])  # before root is dropped
-    examination = examine_path(daemon, node, other)
-    cause = find_cause(examination.steps)
-
-    if as_json:
-        _print_as_json(examination.steps, cause)
-    else:
-        show_text(render(examination.steps, format_steps))
-        show("\n".join(["", _conclude(examination, cause), *examination.notes, *refusals]))
-
-    if cause is not None:
-        sys.exit(ProblemFound.exit_status)
-
-
-def _print_as_json(steps: Mapping[str, Finding], cause: Diagnosis | None) -> None:
-    remedy = None if cause is None else cause.remedy
-    rows = [{"step": name, "state": STEP_STATES[step.severity], "text": step.text} for name, step in steps.items()]
-    click.echo(json.dumps({"steps": rows, "fix": remedy}, indent=2))
-
-
-def _conclude(examination: Examination, cause: Diagnosis | None) -> str:
-    """Return the line that follows the steps: the fix for `cause`, or that nothing is broken."""
-    if cause is not None:
-        return f"What to do: {cause.remedy}"
-    if any(step.severity is Severity.UNKNOWN for step in examination.steps.values()):
-        return "No broken step was found, but those marked ? could not be tested."
-    return f"No step is broken between {examination.near} and {examination.far}."
-
-
-@click.command()
-@click.argument("node", required=False, shell_complete=complete_member)
-@pass_daemon
-def ping(node: str | None, daemon: Daemon) -> None:
-    """With NODE, it also tests the path outside the tunnel, and tries for a direct path if the tunnel is relayed.
-
-    Needs root or the agent's group. The exit status is 4 if a node does not answer.
-    """
+def show_pings(daemon: Daemon, node: str | None) -> None:
+    """Test the tunnel to `node`, or all tunnels, and print the results. Raises ProblemFound if a node is silent."""
     enable(*FOR_DIAGNOSIS)
     status = daemon.get(NodeStatus)
     if node:

@@ -1,0 +1,1 @@
+"""`wesher why` and `wesher ping`."""
