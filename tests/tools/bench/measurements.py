@@ -38,7 +38,7 @@ from tests.tools.bench.throughput import measure_direct_transfer, measure_relaye
 SMALL: Final = 10  # up to this size, a mesh is measured three times
 JOIN_SIZES: Final = (100, 500)
 QUICK_MEMBERS: Final = 100
-LARGE_FLEET: Final = 300  # the scripted nodes take minutes for this many, and ten times as long for a thousand
+LARGE_FLEET: Final = 200  # the scripted nodes take minutes for this many, and their time grows with its square
 
 GROUPS: Final = {
     "comparison": ("events", "idle-traffic", "idle-public", "throughput", "relay", "no-udp", "first-ping", "node"),

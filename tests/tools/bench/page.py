@@ -70,7 +70,7 @@ TABLES: Final = {
         {
             "starts and pings another": "a new node starts and pings a member by name, s",
             "restarts and pings another": "a node restarts and pings a member by name, s",
-            "is killed and all three others notice": "a node is killed and all others notice, s",
+            "is killed and the others notice": "a node is killed and all others notice, s",
         },
     ),
     "idle": Table(
@@ -106,26 +106,14 @@ TABLES: Final = {
         _label_commands("wesher-owner", "status", "plan", "add", "revoke", "guest add", "apply", "upgrade", "init"),
         [
             Column("CPU s for 10 nodes", unit=", CPU s", size=10),
-            Column("for 300", unit=", CPU s", size=300),
-            Column("MB for 300", unit=", peak MB", size=300),
+            Column("for 200", unit=", CPU s", size=200),
+            Column("MB for 200", unit=", peak MB", size=200),
         ],
     ),
     "reading": Table(
         "1,000 nodes and 1,000 guests",
         _label_commands("wesher-owner", "why", "plan --against", "status", "plan", "access", "report"),
         [Column("CPU s", unit=" with as many guests, CPU s"), Column("MB", unit=" with as many guests, MB")],
-    ),
-    "team": Table(
-        "four servers",
-        {
-            "`wesher-owner plan`, s": "wesher-owner plan on real hosts, s",
-            "`apply` of one more rule to every node, s": "wesher-owner apply of a rule to all real hosts, s",
-            "`guest add` of a device that every node admits, s": "wesher-owner guest add that all real hosts admit, s",
-            "a server boots, until it answers a ping, s": "boot under systemd to first ping from a node, s",
-            "one TCP connection from a guest to a node, Mbit/s": "TCP from a guest through its hub to a node, Mbit/s",
-            "memory of the hub's units, MB": "memory of a hub with guests and names, without wireguard-go, MB",
-        },
-        [Column("measured")],
     ),
     "model": Table(
         "200 servers, seconds",
