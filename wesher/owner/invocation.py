@@ -32,6 +32,8 @@ class Invocation(NamedTuple):
 
         Colleagues have their own keys, so a command gets no --key after words such as "have them run".
         """
+        if "wesher-owner" not in text:  # as in nearly every cell of a table; the search below is much slower
+            return text
 
         def add_options(match: re.Match[str]) -> str:
             if match["verb"] not in self.verbs:  # as in "this wesher-owner cannot read"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterator, Sequence
+from functools import cache
 from itertools import zip_longest
 from typing import Final
 
@@ -34,8 +35,9 @@ def format_table(rows: Sequence[Sequence[Span]], max_width: int | None) -> Itera
             widths[column] = min(widths[column], share)
             room -= widths[column]
 
+    fold = cache(_fold)  # many nodes have the same rules, with long lists of names
     for row in rows:
-        folded_cells = [_fold(cell.text, width) for cell, width in zip(row, widths, strict=False)]
+        folded_cells = [fold(cell.text, width) for cell, width in zip(row, widths, strict=False)]
         for texts in zip_longest(*folded_cells, fillvalue=""):  # one line of the row, with a piece of each cell
             line = ""
             padding = 0
