@@ -25,6 +25,8 @@ PAIR_SETTLE_S = 3  # which two nodes have exchanged sooner
 
 MAX_VICTIMS = 3  # nodes that are killed in a mesh
 
+ROLES = ("wesher.agent", "privhelper", "keeper", "wireguard-go")  # as they appear in a process's arguments
+
 
 @dataclass(frozen=True, slots=True)
 class Program:
@@ -234,9 +236,7 @@ def read_memory(node: Node) -> Mapping[str, float]:
     """Return the memory of the node's processes in MB, by role. Shared memory is divided among its processes."""
     found: dict[str, float] = defaultdict(float)
     for pid, argv in list_processes(node).items():
-        role = next(
-            (role for role in ("wesher.agent", "privhelper", "wireguard-go") if role in " ".join(argv)), "log process"
-        )
+        role = next((role for role in ROLES if role in " ".join(argv)), "log process")
         found[role] += read_proportional_memory(pid) / 1000
     return found
 
