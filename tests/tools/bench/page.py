@@ -103,7 +103,7 @@ TABLES: Final = {
     ),
     "owner-commands": Table(
         "`wesher-owner`",
-        _label_commands("wesher-owner", "status", "plan", "add", "revoke", "guest add", "apply", "upgrade", "init"),
+        _label_commands("wesher-owner", "status", "plan", "guest add", "apply", "init", "upgrade", "owners replace"),
         [
             Column("CPU s for 10 nodes", unit=", CPU s", size=10),
             Column("for 200", unit=", CPU s", size=200),
