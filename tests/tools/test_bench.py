@@ -165,7 +165,7 @@ def test_only_neighbours_that_mostly_wait_run_at_the_same_time() -> None:
     assert [[turn.name for turn in batch] for batch in batches] == [
         ["idle-public", "events"],
         ["node"],
-        ["revocations"],
+        ["revocations"] * 3,
     ]
 
 

@@ -67,6 +67,9 @@ ON_A_HOST: Final = {
     "set": "set",
     "set NAME=VALUE": "set allow=db1:22",
     "set --file": "set --file /root/mesh.toml",
+    "connections": "connections",
+    "connections --json": "connections --json",
+    "whois": "whois $(cat /root/address)",
     "guest add": "guest add phone --endpoint example.com",
     "guest add >FILE": "guest add laptop --endpoint example.com >/root/laptop.conf",
     "guest list": "guest list",
@@ -152,6 +155,7 @@ def measure_host_commands(program: Program) -> Iterator[Result]:
         first, host = hosts
         first.run("systemctl enable --now wesher")
         host.machine.write("/root/token", first.run("wesher invite"))
+        host.machine.write("/root/address", first.run("wesher ip"))
         host.machine.write("/root/mesh.toml", '[web1]\nallow = ["db1:443"]\n')
 
         for command, words in ON_A_HOST.items():

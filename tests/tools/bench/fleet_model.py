@@ -45,10 +45,6 @@ GUEST_NET: Final = ip_network("10.63.0.0/21")
 HUB: Final = "node0"
 OWNER: Final = OwnerEntry(bytes(32))
 
-_REQUESTS: Final = [
-    kind for module in (protocol, diagnosis) for kind in vars(module).values() if isinstance(kind, type)
-]
-
 
 def make_key(name: str) -> bytes:
     return sha256(name.encode()).digest()
@@ -77,6 +73,10 @@ def make_plan(settings: Mapping[str, str], values: Mapping[str, str]) -> protoco
 
 class Fleet:
     """Public nodes that match the mesh file at first, and accept every change. `now_s` is the virtual time."""
+
+    request_kinds = tuple(
+        kind for module in (protocol, diagnosis) for kind in vars(module).values() if isinstance(kind, type)
+    )
 
     def __init__(self, names: Sequence[str], mesh_file: str) -> None:
         file = parse_mesh_file(mesh_file.encode())
@@ -133,7 +133,7 @@ class Fleet:
             return Outcome(0, "".join(lines).encode(), "")
 
         try:
-            request = protocol.decode(data, *_REQUESTS)
+            request = protocol.decode(data, *self.request_kinds)
         except ValueError:  # the record of connections, which earlier releases lack, isn't part of the model
             return Outcome(2, b"", "wesher: error: unknown request\n")
         is_in_place = not getattr(request, "may_restart", True)

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from fleet_model import GUEST_NET, HUB, NET, Fleet, make_key, make_plan
 from nacl.public import PrivateKey
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.owner import CERTIFICATE, certificate_statement, revocation_statement, wrap_statement
 from wesher.agent.api.topology import rules_report_to_json
 from wesher.agent.mesh.rules_report import make_rules_report
@@ -31,6 +31,7 @@ from wesher.common.admission.token import Invitation, TokenContact, encode_token
 from wesher.common.config.changes import check_settings, parse_changes
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
+from wesher.common.connections.entries import Connection, Excerpt, SearchRecord
 from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.parsing.bounded_json import parse_json
@@ -131,6 +132,18 @@ class Node:
     is_joined: bool = True
     is_hidden: bool = False
     release: str = RELEASE
+    guests: tuple[protocol.Guest, ...] = ()
+    guest_net: Network | None = None
+    guest_key: bytes = field(default_factory=lambda: bytes(PrivateKey.generate()))
+    retired: protocol.Retired = field(default_factory=protocol.Retired)
+    exit_filter: protocol.ExitFilter = field(default_factory=protocol.ExitFilter)
+
+    @property
+    def guest_interface(self) -> protocol.GuestInterface | None:
+        if self.guest_net is None:
+            return None
+        key = bytes(PrivateKey(self.guest_key).public_key)
+        return protocol.GuestInterface(net=self.guest_net, port=51821, public_key=key, is_up=True, is_from_file=True)
 
     @property
     def key(self) -> bytes:
@@ -145,6 +158,8 @@ class Node:
 
 class IrregularFleet(Fleet):
     """`nodes` are by their logins. The first of the `owners` has approved all but NEWCOMER and APPLICANT."""
+
+    request_kinds = (*Fleet.request_kinds, SearchRecord)
 
     def __init__(self, random: Random, shape: Shape, owners: Sequence[Ed25519PrivateKey]) -> None:
         super().__init__([], shape.text)
@@ -170,9 +185,9 @@ class IrregularFleet(Fleet):
 
         self.nodes[APPLICANT] = Node(APPLICANT, NET[-3], dict(identity))
         self.nodes[NEWCOMER] = Node(NEWCOMER, NET[-4], {}, is_joined=False)
-        self._guest_key = make_key("guests")
-        self._retired = protocol.Retired()
-        self._exit_filter = protocol.ExitFilter()
+        self.nodes[HUB].guests = self._guests
+        self.nodes[HUB].guest_net = GUEST_NET
+        self.nodes[HUB].guest_key = make_key("guests")
         self._gossip()
 
     def disown(self) -> None:
@@ -236,6 +251,7 @@ class IrregularFleet(Fleet):
             "AskMembers": self._ask_members,
             "Invite": self._invite,
             "Join": self._join,
+            "SearchRecord": self._search_record,
             "CheckRename": lambda *_: protocol.Losses(),
             "PrepareIdentity": self._prepare_identity,
             "ChangeIdentity": self._change_identity,
@@ -267,21 +283,19 @@ class IrregularFleet(Fleet):
             ),
             statements=tuple(self._statements.values()) if request.with_statements else (),
         )
-        interface = protocol.GuestInterface(
-            net=GUEST_NET, port=51821, public_key=self._guests_public_key, is_up=True, is_from_file=True
-        )
         facts = protocol.Facts(
             version=node.release,
             name=Name(node.name),
             is_member=node.is_joined,
             settings=tuple(node.settings.items()),
             from_file=node.from_file,
-            guests=self._guests if node.name == HUB else (),
-            guest_interface=interface if node.name == HUB else None,
+            guests=node.guests,
+            guest_interface=node.guest_interface,
             known_guests=self._known_guests,
-            retired=self._retired,
+            retired=node.retired,
             can_expire_guests=True,
-            exit_filter=self._exit_filter,
+            knows_second_hubs=True,
+            exit_filter=node.exit_filter,
             running=running if node.is_joined and request.with_agent else None,
         )
         return protocol.abridge(facts) if request.is_brief else facts
@@ -323,6 +337,21 @@ class IrregularFleet(Fleet):
         node.is_joined = True
         return protocol.Done()
 
+    def _search_record(self, node: Node, question: SearchRecord) -> Excerpt:
+        """Twenty other nodes have connected to each."""
+        entry = Connection(
+            first=question.since,
+            last=question.since,
+            count=1,
+            kind="node",
+            destination=node.address,
+            protocol=6,
+            port=22,
+            is_admitted=True,
+        )
+        sources = list(self._members.values())[:20]
+        return Excerpt(connections=tuple(replace(entry, source=s.name, address=s.address) for s in sources))
+
     def _prepare_identity(self, node: Node, request: protocol.PrepareIdentity) -> protocol.NewKeys:
         key = bytes(node.next_key.public_key)
         proof = prove_possession(bytes(node.next_key), request.challenge)
@@ -335,25 +364,22 @@ class IrregularFleet(Fleet):
         self._accept(node, protocol.Deliver(statements=request.statements[:2]))
         return protocol.Trying()
 
-    @property
-    def _guests_public_key(self) -> bytes:
-        return bytes(PrivateKey(self._guest_key).public_key)
-
     def _answer_about_guests(self, node: Node, request: object) -> object:
         match request:
             case protocol.ServeGuests():
-                self._guests = request.guests
+                node.guests = request.guests
+                node.guest_net = request.net
                 if request.sealed_key:
-                    self._guest_key = unseal(request.sealed_key, bytes(node.private_key))
+                    node.guest_key = unseal(request.sealed_key, bytes(node.private_key))
             case protocol.RetireGuests():
-                self._retired = replace(self._retired, keys=request.keys, addresses=request.addresses)
-                self._guests = tuple(guest for guest in self._guests if guest.public_key not in request.keys)
+                node.retired = replace(node.retired, keys=request.keys, addresses=request.addresses)
+                node.guests = tuple(guest for guest in node.guests if guest.public_key not in request.keys)
             case protocol.FilterExit():
-                self._exit_filter = request.exit_filter
+                node.exit_filter = request.exit_filter
             case protocol.GetGuestKey():
-                return protocol.GuestKey(private_key=self._guest_key)
+                return protocol.GuestKey(private_key=node.guest_key)
             case protocol.AdmitProbe():
-                return protocol.ProbeAdmission(public_key=self._guests_public_key, port=51821)
+                return protocol.ProbeAdmission(public_key=bytes(PrivateKey(node.guest_key).public_key), port=51821)
             case _:
                 return super()._answer(node.name, request)
         return protocol.Done()

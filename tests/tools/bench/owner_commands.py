@@ -63,6 +63,9 @@ COMMANDS: Final = {
     "access NODE:PORT": "access {server}:22",
     "why": "why {guest} {server}:8443",
     "why --json": "why {guest} {server}:8443 --json",
+    "connections": "connections",
+    "connections &>FILE": "connections &>FILE",
+    "connections --json": "connections --json",
     "report &>FILE": "report &>FILE",
     "apply": "apply --yes",
     "apply --json": "apply --yes --json",
@@ -82,6 +85,7 @@ COMMANDS: Final = {
     "revoke GUEST": "revoke {guest} --yes",
     "guest add": "guest add new-phone --yes",
     "guest add --output": "guest add new-phone --yes --output new.conf",
+    "guest add-hub": "guest add-hub {guest} --via {server} --endpoint 45.33.1.2 --yes",
     "guest config": "guest config {guest}",
     "guest extend": "guest extend {guest} --expires 30d --yes",
     "guest new-key": f"guest new-key {HUB} --yes",
@@ -94,7 +98,7 @@ COMMANDS: Final = {
 """Their words, by their names in the table."""
 
 _AFTER_AN_EDIT: Final = ("plan", "apply")  # they find a new rule for every node
-_STATUSES: Final = {"status": (0, 4), "plan": (4, 6), "apply": (0, 6), "why": (0, 1, 4)}
+_STATUSES: Final = {"status": (0, 4), "plan": (4, 6), "apply": (0, 6), "guest": (0, 6), "why": (0, 1, 4)}
 """Where 0 isn't the only success. Laptops keep their rules, and the scripted nodes can't test a connection."""
 
 
