@@ -219,6 +219,12 @@ def test_the_benchmark_runs_every_command_of_the_owner() -> None:
     assert list_unmeasured("wesher-owner", "owner-commands.md", measured) == []
 
 
+def test_the_commands_that_only_read_get_their_answers_from_the_regular_mesh() -> None:
+    command = [sys.executable, Path(fleet.__file__).with_name("reading_cost.py"), "8", "8"]
+    measured = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert measured.keys() >= {"why", "report"}
+
+
 def test_the_benchmark_lists_every_command_of_a_node_that_is_not_a_daemon() -> None:
     measured = [*commands.READING, *commands.ABOUT_THE_ABSENT, *commands.ON_A_HOST.values()]
     assert list_unmeasured("wesher", "commands.md", measured) == ["wireguard-go"]

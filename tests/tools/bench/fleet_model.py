@@ -33,7 +33,7 @@ from wesher.owner.main import run_command
 from wesher.owner.process import Outcome
 from wesher.owner.remote import handshake, session
 from wesher.owner.remote.connection import Connection
-from wesher.owner.remote.ssh import Host, Root
+from wesher.owner.remote.ssh import Host, HostError, Root
 
 COSTS_S: Final = {"login": 0.6, "Apply": 6.0, "ServeGuests": 1.0}
 OTHER_COST_S: Final = 0.55
@@ -116,12 +116,16 @@ class Fleet:
         """Start each host's work at the time when one of `limit` threads would become free."""
         free_at = [self.now_s] * limit
         results = {}
+        errors = {}
         for name in list(names):
             self.now_s = heapq.heappop(free_at)
-            results[name] = work(running.hosts[name])
+            try:
+                results[name] = work(running.hosts[name])
+            except HostError as error:
+                errors[name] = error
             heapq.heappush(free_at, self.now_s)
         self.now_s = max(free_at)
-        return results, {}
+        return results, errors
 
     def _run(self, name: str, words: Sequence[str], data: bytes) -> Outcome:
         if words[0] == "sh":
