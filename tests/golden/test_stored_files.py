@@ -47,7 +47,7 @@ from wesher.owner.remote.passwords import Passwords
 
 STORED = Path(__file__).with_name("stored")
 FIRST, SECOND = "452a00d8", "d077ac9e"
-WITH_RECORD = "connections"
+WITH_RECORD = "785d1b64"
 
 NET = ip_network("10.70.0.0/16")
 MESH_FILE = "/root/mesh.toml"
