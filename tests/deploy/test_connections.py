@@ -73,8 +73,13 @@ def connects(team: Team, source: str, node: str, port: int) -> bool:
     return False
 
 
+def read_output(team: Team, command: str) -> str:
+    """Like `Team.run`, without the lines that show progress."""
+    return team.run(f"{command.strip()} 2>/dev/null")
+
+
 def ask(team: Team, options: str, since: str) -> Any:
-    return json.loads(team.run(f"wesher-owner connections --json --since {since} {options}"))
+    return json.loads(read_output(team, f"wesher-owner connections --json --since {since} {options}"))
 
 
 def summarize(answer: Any) -> set[tuple[str, int, bool, int]]:
@@ -125,13 +130,15 @@ def test_the_guide(team: Team) -> None:
     team.add_host("website", "93.184.215.14", "hub1")
     assert connects(team, "bob-phone", "website", 443)
 
-    rows = [line.split() for line in team.run(pages.CONNECTIONS.find("wesher-owner connections --to")).splitlines()]
+    rows = [
+        line.split() for line in read_output(team, pages.CONNECTIONS.find("wesher-owner connections --to")).splitlines()
+    ]
     address = team.addresses["db1"]
     assert [[*row[:5], row[-1]] for row in rows[1:3]] == [
         ["db1", "web1", f"{address}:5432/tcp", "admitted", "1", "web*:5432"],
         ["db1", "bob-phone", f"{address}:5432/udp", "refused", "1", "-"],
     ]
-    answer = json.loads(team.run(pages.CONNECTIONS.find("wesher-owner connections --from")))
+    answer = json.loads(read_output(team, pages.CONNECTIONS.find("wesher-owner connections --from")))
     seen = {(entry["node"], entry["port"], entry["admitted"]) for entry in answer["connections"]}
     assert seen == {("db1", 5432, False), ("db1", 443, True), ("hub1", 443, True)}
     device = f"192.168.77.{100 + team.devices['bob-phone'].number}"
@@ -205,7 +212,7 @@ def test_a_recorder_that_hangs_or_fails_changes_nothing_that_the_rules_admit(tea
     db1.write(drop_in, "[Service]\nExecStart=\nExecStart=false\n")
     db1.run_ok("systemctl", "daemon-reload")
     team.check_out(team.read().replace('["web*:5432+6379", "@bob', '["web*:5432", "@bob'))
-    team.check_out(team.read().replace('["db*"]', '["db*"]\nkeep-connections = "90d"'))  # which takes a restart
+    team.check_out(team.read().replace('\n["db*"]', '\n["db*"]\nkeep-connections = "90d"'))  # which takes a restart
     team.run("wesher-owner apply --yes")
     assert [connects(team, "web1", "db1", port) for port in (5432, 6379)] == [True, False]
     assert list_gaps(ask(team, "--to db1", since)) == {("db1", "stopped")}
@@ -230,8 +237,10 @@ def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) ->
     done = RUN.install(old1, EARLIER)
     assert done.status == 0, done
     assert verdicts() == [True, False, False]
+    assert is_recording(old1), "the earlier release doesn't know that unit"
+    old1.run_ok("systemctl", "stop", UNIT)
     assert RUN.install(old1, NOW).status == 0
-    assert {reason for _, reason in list_gaps(ask(team, "--to old1", since))} in ({"stopped"}, {"interrupted"})
+    assert list_gaps(ask(team, "--to old1", since)) == {("old1", "stopped")}
 
 
 def test_revoked_devices_keep_their_names_in_the_record(team: Team) -> None:
