@@ -206,6 +206,12 @@ def test_a_reboot_with_mistakes_in_the_settings_blocks_as_before_and_a_new_inter
         until(lambda: machine.run("ping", "-n", "-c1", "-W1", member.name).status == 0, 30, "it is in the same mesh")
 
 
+def assert_nothing_runs(machine: Machine) -> None:
+    assert machine.run_ok("systemctl", "list-units", "--no-legend", "--state=running,listening,failed", "wesher*") == ""
+    assert "wgoverlay" not in machine.run_ok("ip", "link")
+    assert machine.run_ok("ss", "-Hlnu") == ""
+
+
 def test_a_leave_outlasts_the_next_boot(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:
@@ -216,14 +222,20 @@ def test_a_leave_outlasts_the_next_boot(
         assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked", "-o", "-name", "*.names") == ""
         assert "managed automatically" not in machine.run_ok("cat", "/etc/hosts")
         until(lambda: not managed_names(member), 10, "the other node has forgotten it")
+        assert_nothing_runs(machine)
         disk = machine.layer()
 
     with factory.machine(releases, disk) as machine:
-        assert machine.run("systemctl", "is-active", AGENT, HELPER).out.split() == ["inactive", "inactive"]
+        assert_nothing_runs(machine)
         assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
         plug_in(machine, lan, "port101")
         machine.run_ok("systemctl", "enable", "--now", "wesher")
         await_mesh(machine, member, "the printed command rejoins")
+        disk = machine.layer()
+
+    with boot(factory, releases, disk, lan, "port102") as machine:
+        machine.run_ok("sh", "-ec", f"ip address add {ADDRESS}/24 dev host0; ip link set host0 up")
+        await_mesh(machine, member, "it is still a node after the next boot")
 
 
 def test_names_stay_and_are_blocked_through_a_stop_and_a_boot_with_the_service_disabled_until_it_leaves(

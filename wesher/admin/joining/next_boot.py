@@ -41,14 +41,16 @@ class NextBoot:
         return cls(daemon.interface, key_dir, service)
 
     def disable_service(self) -> bool:
-        """As root, disable and stop the service, and return whether it had been enabled. Raises UserError."""
+        """As root, disable and stop the service and its companions, and return whether it had been enabled. Raises
+        UserError."""
         if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
             return False
+        helper_unit = self.service.unit.helper["Id"].removesuffix(".service")
         systemctl("disable", "--quiet", self.service.name)
-        systemctl("stop", self.service.name, self.service.unit.helper["Id"])
-        stop_guarding_at_boot(self.service.unit.helper["Id"].removesuffix(".service"))
-        # wireguard-go would keep the mesh's port open. A new one waits, as after the installation.
-        run_program("systemctl", "try-restart", Instance.of_unit(self.service.name).get_unit("wireguard-go"))
+        systemctl("stop", self.service.name, helper_unit, f"{helper_unit}.socket")
+        stop_guarding_at_boot(helper_unit)
+        # The agent's unit starts wireguard-go again if the node rejoins and the kernel has no WireGuard.
+        run_program("systemctl", "disable", "--now", Instance.of_unit(self.service.name).get_unit("wireguard-go"))
         return _was_enabled_when_read(self.service)
 
     def describe(self) -> list[str]:
