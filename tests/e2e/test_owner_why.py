@@ -193,6 +193,12 @@ def test_each_fix_leads_one_step_closer_to_a_host_in_a_subnet(make_lab: Callable
         until(lambda: company.can_connect(scene.web, "nas", 5432), 30, "web1 reaches the NAS")
         assert company.why("web1", f"{NAS}:5432") == OPEN
 
+        add_firewall(scene.db, "forward", "drop")
+        until(lambda: findings(scene.web), 30, "web1 hears that the subnet is unhealthy")
+        assert company.why("web1", f"{NAS}:5432") == (4, "web1", expect_cause(Fault.NETWORK_SILENT_THERE))
+        company.paste_fix(scene.db)
+        assert company.can_connect(scene.web, "nas", 5432)
+
 
 @pytest.mark.cures("GUEST_SHARED", "GUEST_GONE", "GUEST_EXPIRED")
 def test_a_recent_handshake_does_not_pass_for_a_working_device(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:

@@ -16,7 +16,14 @@ from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from wesher.common.connections.entries import Connection
 from wesher.common.findings import StepState
-from wesher.common.rpc.diagnosis import ExamineRoute, ExamineService, ExamineTunnel, ReportedStep, Steps
+from wesher.common.rpc.diagnosis import (
+    ExamineFirewall,
+    ExamineRoute,
+    ExamineService,
+    ExamineTunnel,
+    ReportedStep,
+    Steps,
+)
 from wesher.common.rpc.protocol import Facts, Member
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
@@ -255,3 +262,24 @@ def test_a_subnet_needs_a_route_on_the_hub_and_a_rule_on_its_gateway(team: Team)
     team.desk.succeed("apply")
     assert team.why("anna-mac 192.168.7.50:445") == OPEN
     assert team.why("anna-mac 192.168.7.51:445").status == 4
+
+
+@pytest.mark.parametrize("step", ["health check", "gateway"])
+@pytest.mark.parametrize("source", ["anna-mac", "hub1"])
+def test_the_fix_for_a_gateways_firewall_comes_before_the_advice_to_look_there(
+    team: Team, source: str, step: str
+) -> None:
+    team.change("[hub1]", f'[hub1]\naccept-routes = ["{OFFICE}"]')
+    team.change("[db1]", f'[db1]\nroutes = ["{OFFICE}"]')
+    team.change('"web1:5432"', '"anna-mac+hub1:192.168.7.50:445"')
+    team.desk.succeed("apply")
+
+    def report_unhealthy(request: Any) -> Steps:
+        if isinstance(request, ExamineRoute) and request.address in OFFICE:
+            return Steps(steps=(report(step, "broken", "look there"),), gateway=Name("db1"))
+        return answer_well(request)
+
+    team.hub1.examine = report_unhealthy
+    assert (team.why(f"{source} 192.168.7.50:445").status, team.fix) == (4, "look there")
+    override(team.db1, ExamineFirewall, report("firewall", "broken", "open it"))
+    assert (team.why(f"{source} 192.168.7.50:445").status, team.fix) == (4, "open it")

@@ -58,6 +58,9 @@ _MAX_REPORTED_STEPS: Final = 16
 _MAX_TEXT_CHARS: Final = 1000
 _PATH_ONLY: Final = 0  # in place of a port: test the path, but try no connection
 
+_VERDICT_STEPS: Final = ("gateway", "health check")
+"""The steps that pass on a gateway's verdict on its subnet. Their fix may only say where to look for the cause."""
+
 
 def _as_step(node: Name, step: str, finding: Finding) -> Finding:
     """Return the finding with the name of its `step`, and the `node` that it is about."""
@@ -434,13 +437,11 @@ class Walk:
 def find_culprit(findings: Sequence[Finding]) -> Finding | None:
     """Return the broken step to fix first, or None if none is broken.
 
-    A step with a fix is preferred, because a node gives no fix for one that doesn't affect the connection.
+    A step with a fix is preferred, because a node gives no fix for one that doesn't affect the connection. A
+    gateway's verdict comes last among those, because a later step, such as its firewall, has the cause itself.
     """
     broken_steps = [finding for finding in findings if finding.severity is Severity.PROBLEM]
-    for finding in broken_steps:
-        if finding.fix:
-            return finding
-    return broken_steps[0] if broken_steps else None
+    return min(broken_steps, key=lambda step: (not step.fix, step.check in _VERDICT_STEPS), default=None)
 
 
 def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
