@@ -6,11 +6,12 @@ rules of flannel, as k3s does. The pods are namespaces, because no kubelet runs.
 
     cluster = Cluster([server, worker])
     service = cluster.serve(lab, "web", worker)   # the addresses of a service and of its only pod
-    call(node, service.address)                   # what the pod answers
+    call(node.inside, service.address)            # what the pod answers
 """
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import socket
@@ -26,6 +27,8 @@ PODS: Final = "10.42.0.0/16"
 SERVICES: Final = "10.43.0.0/16"
 API: Final = "10.43.0.1"
 """The address of the service `kubernetes`, which each cluster has at port 443."""
+
+VXLAN_OVERHEAD: Final = 50
 
 ANSWER_S: Final = 2.0
 """Seconds to wait for an answer. The callers ask again, because packets get lost while no gateway is known."""
@@ -55,10 +58,10 @@ FLANNEL: Final = f"""
 here=10.42.$1
 echo 1 > /proc/sys/net/ipv4/ip_forward
 ip route replace default via 192.168.77.254 # k3s needs one
-ip link add flannel.1 address 02:00:00:00:00:0$1 mtu 1450 type vxlan id 1 local $2 dstport 8472 nolearning
+ip link add flannel.1 address 02:00:00:00:00:0$1 mtu $4 type vxlan id 1 local $2 dev $3 dstport 8472 nolearning
 ip address add $here.0/32 dev flannel.1
 ip link set flannel.1 up
-ip link add cni0 mtu 1450 type bridge
+ip link add cni0 mtu $4 type bridge
 ip address add $here.1/24 dev cni0
 ip link set cni0 up
 iptables -N FLANNEL-FWD
@@ -100,7 +103,7 @@ SERVICE: Final = """
 apiVersion: v1
 kind: Service
 metadata: {{name: {name}}}
-spec: {{ports: [{{port: 80}}]}}
+spec: {{type: NodePort, ports: [{{port: 80}}]}}
 ---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
@@ -112,10 +115,12 @@ endpoints: [{{addresses: [{address}]}}]
 
 
 class Service(NamedTuple):
-    """A service with one pod. Both answer at port 80."""
+    """A service with one pod. Both answer at port 80, and so does every machine at `node_port`."""
 
     address: str
     pod: str
+    node_port: int
+    inside_pod: Namespaces
 
 
 def find_missing_programs() -> Sequence[str]:
@@ -125,23 +130,27 @@ def find_missing_programs() -> Sequence[str]:
 
 class Cluster:
     """A cluster on `nodes`. The first one has the API server. `mode` is the way in which kube-proxy makes the service
-    addresses."""
+    addresses, and the machines reach each other on `interface`, as with k3s's --flannel-iface."""
 
-    def __init__(self, nodes: Sequence[Node], mode: str = "iptables") -> None:
+    def __init__(self, nodes: Sequence[Node], mode: str = "iptables", interface: str = "eth0") -> None:
+        links = {node: json.loads(node.run("ip", "-4", "-json", "address", "show", interface).stdout) for node in nodes}
+        addresses = {node: link["addr_info"][0]["local"] for node, (link,) in links.items()}
         self._server = nodes[0]
+        self._mtu = links[self._server][0]["mtu"] - VXLAN_OVERHEAD
+
         for node in nodes:
-            node.run("sh", "-euc", FLANNEL, "flannel", str(node.number), node.address)
-            node.write("/run/kubeconfig", KUBECONFIG.format(server=f"{self._server.address}:6443").encode())
+            node.run("sh", "-euc", FLANNEL, "flannel", str(node.number), addresses[node], interface, str(self._mtu))
+            node.write("/run/kubeconfig", KUBECONFIG.format(server=f"{addresses[self._server]}:6443").encode())
             for other in nodes:
                 if other is not node:
-                    node.run("sh", "-euc", NEIGHBOUR, "flannel", str(other.number), other.address)
-        self._start(self._server, API_SERVER, self._server.address)
+                    node.run("sh", "-euc", NEIGHBOUR, "flannel", str(other.number), addresses[other])
+        self._start(self._server, API_SERVER, addresses[self._server])
         until(lambda: kubectl(self._server, "get", "--raw", "/readyz") == "ok", 60, "the API server is ready")
         for node in nodes:
-            self._create(MACHINE.format(name=node.name, address=node.address))
+            self._create(MACHINE.format(name=node.name, address=addresses[node]))
             self._start(node, PROXY, mode, node.name)
         for node in nodes:
-            until(partial(is_open, node, API, 443), 60, f"{node.name} reaches the API by its service address")
+            until(partial(is_open, node.inside, API, 443), 60, f"{node.name} reaches the API by its service address")
 
     @staticmethod
     def _start(node: Node, script: str, *arguments: str) -> None:
@@ -158,7 +167,7 @@ class Cluster:
         address = f"10.42.{node.number}.{len(lab.routers) + 1}"
         port = f"pod{len(lab.routers)}"
         node.inside.ip(
-            f"link add {port} mtu 1450 type veth peer name eth0 mtu 1450 netns {pod.pid}",
+            f"link add {port} mtu {self._mtu} type veth peer name eth0 mtu {self._mtu} netns {pod.pid}",
             f"link set {port} master cni0 up",
             f"link set {port} type bridge_slave hairpin on",
         )
@@ -168,7 +177,8 @@ class Cluster:
             f"route add default via 10.42.{node.number}.1",
         )
         self._create(SERVICE.format(name=name, address=address))
-        return Service(kubectl(self._server, "get", "service", name, "-o", "jsonpath={.spec.clusterIP}"), address)
+        spec = json.loads(kubectl(self._server, "get", "service", name, "-o", "json"))["spec"]
+        return Service(spec["clusterIP"], address, spec["ports"][0]["nodePort"], pod)
 
 
 def kubectl(node: Node, *words: str) -> str:
@@ -176,13 +186,13 @@ def kubectl(node: Node, *words: str) -> str:
     return node.run("env", f"PATH={os.environ['PATH']}", "kubectl", "--kubeconfig", "/run/kubeconfig", *words).stdout
 
 
-def is_open(node: Node, address: str, port: int) -> bool:
-    """Return whether a port accepts a connection of a node."""
-    with inside(node.inside), socket.create_connection((address, port), ANSWER_S):
+def is_open(caller: Namespaces, address: str, port: int) -> bool:
+    """Return whether a port accepts a connection."""
+    with inside(caller), socket.create_connection((address, port), ANSWER_S):
         return True
 
 
-def call(node: Node, address: str) -> str:
-    """Return what a pod answers to a node: the name of its service, and the address from which the packets come."""
-    with inside(node.inside), socket.create_connection((address, 80), ANSWER_S) as connection:
+def call(caller: Namespaces, address: str, port: int = 80) -> str:
+    """Return what a pod answers: the name of its service, and the address from which the packets come."""
+    with inside(caller), socket.create_connection((address, port), ANSWER_S) as connection:
         return connection.makefile().read()
