@@ -17,6 +17,7 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, restart, steal
+from tests.sim.world.traffic import Traffic
 from wesher.agent.mesh.revocation_sources import RevocationSources
 from wesher.common.wire.extensions import AddressReport
 
@@ -103,6 +104,7 @@ def test_nobody_asks_a_revoked_contact_for_its_address(world: World, monkeypatch
     world.cluster.run(30)
     asked, query = set(), laptop.node.start_view_query
     monkeypatch.setattr(laptop.node, "start_view_query", lambda to, *rest: asked.add(to) or query(to, *rest))
+    Traffic(laptop, hub)  # a dozing laptop would ask nobody
     world.cluster.run(700)
     assert asked == {hub.node.me.endpoint}
 

@@ -46,7 +46,7 @@ def test_a_node_that_was_away_learns_who_has_left_and_who_has_failed(cluster: Cl
     world.mend()
     away.power_on()
     cluster.run(60)
-    assert away.check_status() == [expect(Fault.FAILED, name=crashed.name)]
+    assert away.check_status() == [expect(Fault.FAILED, name=crashed.name), expect(Fault.STOPPED, name=leaver.name)]
     assert leaver.name not in {peer.name for peer in away.helper.peers}
 
 
