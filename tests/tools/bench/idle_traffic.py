@@ -25,7 +25,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.statements import Statements
 
 SETTLE_S: Final = 150  # until push/pulls have slowed down
-IDLE_S: Final = 240  # two rounds of those, and of WireGuard's handshakes
+IDLE_S: Final = 266  # two rounds of a dozing node's handshakes, each of which is a tenth of what it sends in that time
 
 REVOCATIONS: Final = 100
 MAX_REVOCATIONS_RATIO: Final = 1.1
