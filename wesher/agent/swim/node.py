@@ -446,6 +446,10 @@ class Node:
         if self.is_dozing(now):
             self._events.append(DozeDisturbed())
 
+    def hasten_heartbeat(self, now: float) -> None:
+        """Send this dozing node's next heartbeat now, which shows the watcher its current address."""
+        self._schedule.heartbeats.hasten(now)
+
     def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
         """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
         the new ones."""

@@ -77,6 +77,7 @@ class TunnelUsage:
         has_carried_packet = self._update_packet_watches(peers, statuses)
         if has_carried_packet and self._node.is_dozing(now):
             self._node.disturb(now)
+            self._node.hasten_heartbeat(now)  # if the packets stop because of a new address, the relay must know it
             self._gossip.process_output()
 
     def _update_packet_watches(self, peers: Collection[Peer], statuses: Mapping[bytes, PeerStatus]) -> bool:

@@ -82,6 +82,12 @@ class Heartbeats:
             exchange.answer_at = min(exchange.answer_at, now + HEARTBEAT_DELAY_S)
             exchange.answer_to = source
 
+    def hasten(self, now: float) -> None:
+        """Have a heartbeat sent now in each exchange whose other end has been heard."""
+        for exchange in self._exchanges.values():
+            if exchange.answer_to is not None:
+                exchange.answer_at = now
+
     def take_due(self, now: float) -> list[Endpoint]:
         """Return where a heartbeat must be sent now."""
         due = []
