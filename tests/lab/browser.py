@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.lab.ci import needs
+from tests.lab.until import bound
 
 _OPTIONS: Final = (
     "--headless",
@@ -32,7 +33,7 @@ class Browser:
     path: str = "/session"
 
     def ask(self, path: str, method: str = "POST", **body: object) -> Any:
-        with closing(HTTPConnection("127.0.0.1", self.port, timeout=300)) as connection:
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=bound(120))) as connection:
             connection.request(method, self.path + path, json.dumps(body) if method == "POST" else None)
             response = connection.getresponse()
             value = json.load(response)["value"]
@@ -76,7 +77,9 @@ def open_browser() -> Iterator[Browser]:
         try:
             ports = (port for line in driver.stdout or () for port in re.findall(r"successfully on port (\d+)", line))
             browser = Browser(int(next(ports)))
-            session = browser.ask("", capabilities={"alwaysMatch": {"goog:chromeOptions": {"args": _OPTIONS}}})
+            # The driver's own limit is 60 s, however busy the machine is.
+            options = {"args": _OPTIONS, "browserStartupTimeout": round(bound(60) * 1000)}
+            session = browser.ask("", capabilities={"alwaysMatch": {"goog:chromeOptions": options}})
             browser.path += f"/{session['sessionId']}"
             try:
                 yield browser
