@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +20,9 @@ from tests.lab.faults import expect_cause
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+FOR_CONTAINERS: Final = ("--capability=all", "--system-call-filter=@keyring bpf")
+"""The options of systemd-nspawn for a machine in which Docker can run containers."""
 
 BRIDGE_WITH_CONTAINER: Final = """
 ip link add {name} up type bridge
@@ -108,3 +112,49 @@ def test_a_swarm_without_its_port_is_reported_and_gets_it_once_the_mesh_has_move
             "all is well",
         )
         assert pings(machine, "manager")
+
+
+def test_a_swarms_overlay_network_runs_on_top_of_the_mesh(
+    factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
+) -> None:
+    """The worker is behind NAT, so only the mesh can carry Swarm's VXLAN. Services aren't tested, because their
+    addresses need IPVS in this host's kernel."""
+    with boot_with_packages(factory, releases, layers(RUN), ["docker.io", "busybox-static"]) as template:
+        template.run_ok("sh", "-ec", "systemctl disable --now docker docker.socket; rm -rf /var/lib/docker")
+        template.write("/etc/docker/daemon.json", '{"storage-driver": "vfs"}')
+        disk = template.layer()
+
+    with Lab(0) as lab, ExitStack() as stack:
+        manager, worker = (stack.enter_context(factory.machine(releases, disk, FOR_CONTAINERS)) for _ in range(2))
+        ports: list[Any] = [Port(lab, manager, "manager", 11), Port(lab, worker, "worker", 12)]
+        make_public(ports[0])
+        lab.lan.ip("link set port11 master lan")
+        Router(lab, ports[1:])
+        manager.run_ok("sh", "-ec", "wesher set cluster-port=7947; systemctl enable --now wesher")
+        assert join(worker, manager.run_ok("wesher", "invite").splitlines()[-1]).status == 0
+        for machine in (manager, worker):
+            machine.run_ok("sh", "-ec", "systemctl start docker; tar -cC /bin busybox | docker import - busybox")
+
+        managers_address, workers_address = (status(machine)["node"]["overlay_addr"] for machine in (manager, worker))
+        manager.run_ok("docker", "swarm", "init", "--advertise-addr", managers_address)
+        token = manager.run_ok("docker", "swarm", "join-token", "--quiet", "worker").strip()
+        worker.run_ok(
+            "docker", "swarm", "join", "--advertise-addr", workers_address, "--token", token, managers_address
+        )
+        manager.run_ok("docker", "network", "create", "--driver=overlay", "--attachable", "apps")
+
+        serve = "/busybox", "httpd", "-f", "-h", "/"
+        manager.run_ok("docker", "run", "-d", "--name=web", "--network=apps", "--publish=81:80", "busybox", *serve)
+        worker.run_ok("docker", "run", "-d", "--name=client", "--network=apps", "busybox", *serve)
+
+        def downloads(host: str) -> bool:
+            """The file has megabytes, so it needs packets of full size."""
+            command = "/busybox", "timeout", "20", "/busybox", "wget", "-qO/dev/null", f"http://{host}/busybox"
+            return worker.run("docker", "exec", "client", *command).status == 0
+
+        until(lambda: downloads("web"), 60, "a container reaches another through VXLAN")
+        assert downloads(f"{managers_address}:81"), "it reaches a published port at the overlay address"
+        worker.run_ok("systemctl", "restart", "wesher-privhelper")
+        assert downloads("web")
+        for machine in (manager, worker):
+            until(lambda machine=machine: machine.run("wesher", "status", "--check").status == 0, 30, "all is well")
