@@ -16,9 +16,8 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import EARLIER, NOW, RUN
-from tests.deploy.test_owner import open_sites
-from tests.deploy.test_team import Team
+from tests.deploy.releases import EARLIER, RUN
+from tests.deploy.test_team import Team, open_mixed_team
 from tests.lab import pages, until
 from tests.lab.guests import LINK, look_up
 
@@ -80,9 +79,6 @@ class Office(Team):
     def unplug(self, name: str) -> None:
         self.site.lan.lan.ip(f"link set {name} down")
 
-    def reboot(self, name: str) -> None:
-        self.pids[name] = self.site.reboot(name).pid
-
     def read_problems(self, name: str) -> str:
         done = self.attempt("wesher-owner status --json 2>/dev/null")
         assert done.status == 4
@@ -91,23 +87,8 @@ class Office(Team):
 
 @pytest.fixture
 def office(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Office]:
-    with factory.machine(upgrade_releases) as machine:
-        assert RUN.install(machine, NOW).status == 0
-        installed = machine.layer()
-
-    with open_sites(factory, upgrade_releases, lambda _: installed) as make_site:
-        site = make_site(HUBS, ["web1", "db1"])
-        for name in ("web1", "db1"):
-            assert RUN.install(site.servers[name], EARLIER).status == 0
-        site.start_mesh(*NODES)
-
-        office = Office(site)
-        office.run(f"wesher-owner init --yes {' '.join(NODES)}")
-        office.check_out(office.read() + RULES)
-        office.run("wesher-owner apply --yes")
-        for name, server in site.servers.items():
-            office.pids[name], office.addresses[name] = server.pid, status(server)["node"]["overlay_addr"]
-        yield office
+    with open_mixed_team(factory, upgrade_releases, RULES, current=HUBS, earlier=["web1", "db1"]) as team:
+        yield Office(team.site, team.pids, team.addresses)
 
 
 def test_the_life_of_guests_with_two_hubs(office: Office) -> None:

@@ -26,7 +26,7 @@ from nacl.public import PrivateKey
 
 from tests.deploy.machine import MachineFactory, Result
 from tests.deploy.mesh import status
-from tests.deploy.releases import RUN, Layers, Way
+from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
 from tests.deploy.test_owner import Site, open_sites
 from tests.lab import Node, bound, pages, until
 from tests.lab.datagrams import open_socket, stream_datagrams
@@ -153,9 +153,36 @@ class Team:
                 assert (address, carries_data()) == (self.addresses[source], True)
                 yield carries_data
 
+    def reboot(self, name: str) -> None:
+        self.pids[name] = self.site.reboot(name).pid
+
     def assert_settled(self) -> None:
         self.run("wesher-owner plan")
         self.site.await_no_complaint(*NODES)
+
+
+@contextmanager
+def open_mixed_team(
+    factory: MachineFactory, releases: Path, rules: str, *, current: Sequence[str], earlier: Sequence[str]
+) -> Iterator[Team]:
+    """Yield a team without guests, whose file has these `rules`, and whose `earlier` nodes run that release."""
+    with factory.machine(releases) as machine:
+        assert RUN.install(machine, NOW).status == 0
+        installed = machine.layer()
+
+    with open_sites(factory, releases, lambda _: installed) as make_site:
+        site = make_site(current, earlier)
+        for name in earlier:
+            assert RUN.install(site.servers[name], EARLIER).status == 0
+        site.start_mesh(*site.servers)
+
+        team = Team(site)
+        team.run(f"wesher-owner init --yes {' '.join(site.servers)}")
+        team.check_out(team.read() + rules)
+        team.run("wesher-owner apply --yes")
+        for name, server in site.servers.items():
+            team.pids[name], team.addresses[name] = server.pid, status(server)["node"]["overlay_addr"]
+        yield team
 
 
 def _receives(receiver: socket.socket, timeout_s: float) -> bool:
