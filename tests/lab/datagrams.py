@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tests.lab.namespaces import inside_network
+from tests.lab.until import until
 
 _DRAIN_S: Final = 2.0
 _SO_RCVBUFFORCE: Final = 33
@@ -23,6 +24,17 @@ class Tally:
 
     sent: int = 0
     arrived: Counter[int] = field(default_factory=Counter)
+
+    def is_arriving(self, port: int) -> bool:
+        """Return whether any of the next 20 datagrams arrive there, after those that are on their way."""
+        self._await_more()
+        earlier_count = self.arrived[port]
+        self._await_more()
+        return self.arrived[port] > earlier_count
+
+    def _await_more(self) -> None:
+        goal = self.sent + 20
+        until(lambda: self.sent >= goal, 10, "more datagrams are sent")
 
 
 @contextmanager
