@@ -47,7 +47,7 @@ def test_removing_an_owner_keeps_the_comment_of_the_line() -> None:
 def test_renaming_a_node_follows_a_guest_of_in_another_case() -> None:
     text = HEAD + write_guests(["anna"]).replace('guest-of = "hub1"', 'guest-of = "Hub1"')
     edited = edit_text(text, lambda editor: editor.rename("hub1", "hub2")) or ""
-    assert parse_mesh_file(edited.encode()).inventory.guests["anna"].via == "hub2"
+    assert parse_mesh_file(edited.encode()).inventory.guests["anna"].hubs == ["hub2"]
 
 
 def test_an_edit_keeps_a_draft_beside_the_file_and_the_files_owner(tmp_path: Path) -> None:

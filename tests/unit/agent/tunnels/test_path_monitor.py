@@ -52,7 +52,9 @@ class Client:
             active_peers=self.peers,
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
-        gossip = SimpleNamespace(process_output=lambda: None, dialler=Dialler(7946), demands={}, stream_addrs={})
+        gossip = SimpleNamespace(
+            process_output=lambda: None, dialler=Dialler(7946), demands={}, packet_watches={}, stream_addrs={}
+        )
         self.path_monitor = PathMonitor(
             self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None
         )
