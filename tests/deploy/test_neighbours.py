@@ -156,5 +156,5 @@ def test_a_swarms_overlay_network_runs_on_top_of_the_mesh(
         assert downloads(f"{managers_address}:81"), "it reaches a published port at the overlay address"
         worker.run_ok("systemctl", "restart", "wesher-privhelper")
         assert downloads("web")
-        for machine in (manager, worker):
-            until(lambda machine=machine: machine.run("wesher", "status", "--check").status == 0, 30, "all is well")
+        check = "wesher", "status", "--check"
+        until(lambda: all(machine.run(*check).status == 0 for machine in (manager, worker)), 30, "all is well")

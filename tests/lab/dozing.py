@@ -23,6 +23,6 @@ def await_dozing(laptop: Node) -> None:
 
     def count_heartbeats() -> int:
         listing = json.loads(laptop.run("nft", "--json", "list counter inet heartbeats seen").stdout)
-        return listing["nftables"][-1]["counter"]["packets"]
+        return int(listing["nftables"][-1]["counter"]["packets"])
 
     until(lambda: count_heartbeats() >= 2, DOZES_WITHIN_S, f"{laptop.name} dozes", 2)

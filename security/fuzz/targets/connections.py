@@ -15,7 +15,7 @@ from wesher.admin.connections.files import decode_days, encode_line
 from wesher.admin.connections.search import select
 from wesher.common.connections import wording
 from wesher.common.connections.arguments import Destination
-from wesher.common.connections.entries import MAX_TIME, Excerpt, SearchRecord
+from wesher.common.connections.entries import MAX_TIME, Connection, Excerpt, Gap, SearchRecord, Visit
 from wesher.common.host.deadlines import parse_start
 from wesher.common.rpc import protocol
 
@@ -31,7 +31,8 @@ def check(data: bytes) -> None:
 
     excerpt = select(decode_days([(0, data)], since=0), SearchRecord(since=0), MAX_TIME)
     assert protocol.decode(protocol.encode(excerpt), Excerpt) == excerpt
-    for entry in (*excerpt.connections, *excerpt.visits, *excerpt.gaps):
+    entries: list[Connection | Visit | Gap] = [*excerpt.connections, *excerpt.visits, *excerpt.gaps]
+    for entry in entries:
         assert all(cell.isprintable() for cell in wording.to_row(entry))
         wording.to_public_json(entry)
         line = encode_line(replace(entry, count=1))  # a sum may be more than one line can have
