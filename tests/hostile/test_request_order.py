@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
@@ -20,7 +21,7 @@ from tests.hostile.hostile_agent import READ_PEERS, At, HostileAgent
 from tests.hostile.invented_members import ALPHA, ENDPOINT, NAME, OWN_ADDRESSES, members
 from tests.hostile.operator_settings import GATEWAY, HOST_ROUTE, NEXT_HOP, OTHERS_ROUTE, RESOLVER
 from tests.hostile.peer_verdicts import ACCEPTED
-from tests.lab.mesh import managed_names
+from tests.lab.mesh import INTERFACE
 from tests.lab.requirements import needs_lasting_tables
 from wesher.agent.helper.client import encode_request
 
@@ -51,6 +52,7 @@ def test_a_request_at_the_wrong_time_is_a_violation_or_changes_nothing(machine: 
 # --- random requests -------------------------------------------------------------------------------------------------
 
 FORBIDDEN = [*map(ip_address, (GATEWAY, HOST_ROUTE, NEXT_HOP, OTHERS_ROUTE, RESOLVER, "8.8.8.8"))]
+ENABLED_LINE = re.compile(rf"(?m)^([^#\s]+)\t(\S+)\t.* {INTERFACE}$")
 
 
 @dataclass
@@ -165,10 +167,11 @@ def test_random_requests_break_no_promise(machine: HelperMachine, seed: int, opt
     machine.ensure_helper(*options, "--static-addresses")
     nodes = [*members(3, f"db{seed}"), *members(4, f"web{seed}")]
     with closing(machine.connect(At.ADDRESSED)) as agent:
-        attack = RandomAttack(agent, Random(seed), nodes, has_owner=bool(options))
+        attack = RandomAttack(agent, Random(seed), nodes, has_owner=bool(options), users={OWN_ADDRESSES[0]: NAME})
         for number in range(1, 1001):
             attack.step()
-            assert all(attack.users[address] == name for name, address in managed_names(machine.node).items())
+            for address, name in ENABLED_LINE.findall(machine.node.hosts().decode()):
+                assert attack.users[address] == name.removesuffix(".mesh")
             if attack.has_owner and number % 350 == 0:
                 attack.revoke()
             if number % 100 == 0:
