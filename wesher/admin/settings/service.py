@@ -131,7 +131,9 @@ def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], 
     if file.is_on_trial:
         _restore(file, report)
         verb = "try-restart" if record is None else "restart"  # the agent may have left, and not yet come back
-        run_program("systemctl", verb, *list_units(unit))  # if that fails, there is nothing better
+        # The helper's job stops the agent too, and try-restart wouldn't wait for a unit that it finds stopped.
+        helper, agent = list_units(unit)
+        run_program("systemctl", verb, agent, helper)  # if that fails, there is nothing better
         file.end_trial()
     if record is not None:
         record.discard_old_key()
