@@ -56,12 +56,13 @@ def make_rules(name: str, version: int) -> str:
 def test_a_hundred_changes_lose_no_permitted_packet_and_let_no_other_through(web: Node) -> None:
     """This calls the code behind `wesher set`, because an emulated machine needs many seconds to start a command."""
     processes = main_pid(HELPER), main_pid(AGENT)
-    words, environment = read_command(read_properties(HELPER))
+    service = HELPER.removesuffix(".service")
+    words, environment = read_command(read_properties(service))
     address = services.status()["node"]["overlay_addr"]
     with stream_datagrams(web.inside.pid, 0, address, (5432, 22, 80), interval_s=0.01) as tally:
         for version in range(100):
             rules = {"WESHER_ALLOW": make_rules(web.name, version)}
-            reload = plan_reload(HELPER.removesuffix(".service"), words, environment | rules)
+            reload = plan_reload(service, words, environment | rules)
             assert reload is not None, version
             reload.carry_out()
             assert tally.is_arriving(80) is bool(version % 2), version
