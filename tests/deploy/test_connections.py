@@ -217,8 +217,10 @@ def test_a_recorder_that_hangs_or_fails_changes_nothing_that_the_rules_admit(tea
     assert [connects(team, "web1", "db1", port) for port in (5432, 6379)] == [True, False]
     assert list_gaps(ask(team, "--to db1", since)) == {("db1", "stopped")}
 
+    # The kernel has gone on counting, so the next recorder closes the gap.
     db1.run_ok("sh", "-ec", f"rm {drop_in}; systemctl daemon-reload; systemctl restart {UNIT}")
-    assert list_gaps(ask(team, "--to db1", since)) == {("db1", "interrupted")}
+    answer = ask(team, "--to db1", since)
+    assert (("web1", 6379, False, 1) in summarize(answer), answer["gaps"]) == (True, [])
 
 
 def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) -> None:
@@ -304,6 +306,7 @@ def test_a_second_mesh_has_a_record_of_its_own(machine: Machine) -> None:
 
 def test_a_node_that_runs_by_hand_says_that_it_keeps_no_record(machine: Machine) -> None:
     connect(machine)
+    machine.run_ok("systemctl", "stop", "wesher-wireguard-go")
     machine.run_ok("systemd-run", "--unit=by-hand", "wesher", f"--owner={OWNER}", "--allow=web*:5432")
     until(lambda: machine.run("wesher", "status").status != 3, 30, "it runs")
     assert read_gaps(machine) == ["unmanaged"]
