@@ -106,7 +106,8 @@ class HostsFile:
     def write(
         self, names: Mapping[Address, str], further: Mapping[str, Address] = {}, *, at_exit: bool = False
     ) -> bool:
-        """Make `names` and the `further` ones our only lines, and return whether a line had to be added.
+        """Make `names` and the `further` ones our only lines, and return whether one of `names` had to be added.
+        A missing further name is no sign of another program, because our own starts and stops leave some out.
 
         `at_exit` marks the last write, which waits for the disk. If it leaves no names, it may move other lines.
 
@@ -141,7 +142,7 @@ class HostsFile:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
                 os.fsync(self._fd)
-        return bool(missing_lines)
+        return bool(missing_lines & first_lines)
 
     def disable(self, address: Address, *, except_for: Collection[str] = ()) -> None:
         """Disable our lines for `address`, except those with the names in `except_for`."""

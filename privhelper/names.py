@@ -226,7 +226,7 @@ class Names:
         self.release(*leaving)
 
     def write(self, *, held: Collection[Address], own_address: Address | None = None, at_exit: bool = False) -> bool:
-        """Make the acceptable names our only lines in the hosts file, and return whether a line had to be added.
+        """Make the acceptable names our only lines in the hosts file, and return whether a node's had to be added.
 
         A name gets no line if the rules refuse it, if the operator's lines have it, or if it is this host's name or an
         alias. With `own_address`, this node may get a line too. Raises OSError if the file can't be read or written.

@@ -997,3 +997,14 @@ def test_a_program_that_knows_no_further_names_removes_their_lines() -> None:
         assert ours_in(path.read_bytes()) == [LINES[0], line("node-a.mesh", "10.0.0.1"), line("nas", "192.168.7.20")]
         file.write(dict([A]))
         assert path.read_bytes() == b"127.0.0.1 localhost\n" + LINES[0]
+
+
+def test_only_a_missing_first_line_counts_as_a_removal(tmp_path: Path) -> None:
+    """wesher itself leaves out further names, such as this node's own while it has no address."""
+    path = tmp_path / "hosts"
+    path.write_bytes(LINES[0])
+    with path.open("r+b") as opened:
+        file = open_as(opened.fileno(), path)
+        assert not file.write(dict([A]), {"self.mesh": B[0]})
+        path.write_bytes(b"")
+        assert file.write(dict([A]), {"self.mesh": B[0]})
