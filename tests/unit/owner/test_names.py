@@ -185,3 +185,15 @@ def test_a_token_carries_the_names(desk: Desk, web1: FakeHost) -> None:
     settings = dict(decode_token(desk.succeed("invite --name anna").out).settings)
     assert settings["aliases"] == "wiki=web1,nas=192.168.7.20"
     assert settings["split-dns"] == "office.example=192.168.7.1"
+
+
+def test_a_gateways_own_section_can_open_the_resolver(desk: Desk, web1: FakeHost) -> None:
+    change(desk, ', "hub1:192.168.7.1:53"', "")
+    assert desk.run("plan").screen.count("from the resolver") == 1
+    change(desk, 'ssh = "gw1"', 'ssh = "gw1"\nallow = ["hub1:192.168.7.1:53"]')
+    assert "from the resolver" not in desk.run("plan").screen
+
+
+def test_settings_for_a_group_of_guests_get_a_warning_that_names_the_cause(desk: Desk, web1: FakeHost) -> None:
+    desk.append('["@bob"]\nmembers = ["bob-*"]\naccept-routes = ["192.168.7.0/24=gw1"]')
+    assert "matches only guests" in desk.run("plan").screen

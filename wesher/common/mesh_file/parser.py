@@ -265,7 +265,10 @@ class MeshFile:
             is_public = section.public_ports is not None or section.public_addresses
             is_used = section.values or section.assertions or is_public or title.lower() in self.inventory.addresses
             if is_used and section.patterns and not any(nodes.select(section.patterns)):
-                yield f'the section ["{title}"] matches no node yet{suggest_node(title)}'
+                if any(devices.select(section.patterns)):
+                    yield f'the section ["{title}"] matches only guests, which use the settings of their hub'
+                else:
+                    yield f'the section ["{title}"] matches no node yet{suggest_node(title)}'
 
             for source in section.list_asserted_sources():
                 if not any(devices.select([source])):

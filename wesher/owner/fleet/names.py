@@ -14,7 +14,7 @@ from wesher.common.config.options import DNS_PORT
 from wesher.common.config.patterns import PatternIndex
 from wesher.common.config.ports import Ports
 from wesher.common.config.settings import Settings
-from wesher.common.mesh_file.inventory import suggest
+from wesher.common.mesh_file.inventory import matches, suggest
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import FromNode, Target
 from wesher.common.rpc.protocol import Facts
@@ -98,8 +98,13 @@ def describe_idle_names(file: MeshFile, names: Collection[str]) -> Iterator[str]
 
 def _describe_closed_resolvers(file: MeshFile) -> Iterator[str]:
     """Yield a warning for each gateway whose rules keep a node from the resolvers that it is to ask."""
+    # A pattern is only checked until the file lists a node for it, whose own section may have the rule.
+    listed = file.inventory.nodes
+    patterns = [name for gateways in file.advertised_subnets.values() for name in gateways if name.endswith("*")]
+    filled_patterns = {pattern for pattern in patterns if any(matches([pattern], name) for name in listed)}
+
     shut_out: dict[tuple[str, Address], list[str]] = {}
-    for node in file.inventory.nodes:
+    for node in listed:
         settings = file.select_written(node)
         policy = file.select_policy(node)
         for address in dict.fromkeys(address for split in settings.split_dns for address in split.resolvers):
@@ -109,7 +114,9 @@ def _describe_closed_resolvers(file: MeshFile) -> Iterator[str]:
             for subnet, gateways in file.advertised_subnets.items():
                 used_gateways = [name for name in gateways if address in subnet and policy.may_route(subnet, name)]
                 for gateway in used_gateways:
-                    if not file.select_policy(gateway).allows(FromNode(node), target):
+                    if gateway not in filled_patterns and not file.select_policy(gateway).allows(
+                        FromNode(node), target
+                    ):
                         shut_out.setdefault((gateway, address), []).append(node)
 
     for (gateway, address), nodes in shut_out.items():
