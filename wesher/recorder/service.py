@@ -207,7 +207,11 @@ class Recorder:
         in_force_since = {digest: min(since, until) for digest, since in earlier.rules}
         digests = map(digest_rule, self._identities.policy.grants)
         rules = tuple((digest, in_force_since.get(digest, until)) for digest in digests)
-        return State(since=min(earlier.since, until), until=until, rules=rules)
+
+        accepted_since = {subnet: min(since, until) for subnet, since in earlier.routed_since}
+        subnets = self._settings.list_subnets("accept-routes")
+        routed_since = tuple((subnet, accepted_since.get(subnet, until)) for subnet in subnets)
+        return State(since=min(earlier.since, until), until=until, rules=rules, routed_since=routed_since)
 
     def stop(self) -> None:
         """Take the last reading, and note that the record has ended in good order."""

@@ -117,6 +117,7 @@ class FakeHost:
     lie: Callable[[Any], Any] = lambda answer: answer
     examine: Callable[[Any], object] = lambda _: Done()  # answers the requests of `why`
     record: Sequence[entries.Entry] = ()
+    routed_since: entries.RoutedSince | None = None
     rule_uses: entries.RuleUses = field(default_factory=lambda: entries.RuleUses(now=0))
     faults: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     log: list[str] = field(default_factory=list)
@@ -315,9 +316,8 @@ class FakeHost:
             case protocol.GetHealth():
                 return protocol.Health(problems=())
             case entries.SearchRecord():
-                return select(
-                    [entry for entry in self.record if entry.last >= request.since], request, entries.MAX_TIME
-                )
+                recent = [entry for entry in self.record if entry.last >= request.since]
+                return replace(select(recent, request, entries.MAX_TIME), routed_since=self.routed_since)
             case entries.GetRuleUses():
                 return self.rule_uses
             case protocol.Deliver():

@@ -13,7 +13,9 @@ import pytest
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost, make_key
 from tests.unit.owner.views.report.reading import parse, read
+from wesher.common.admission.encoding import encode_key
 from wesher.common.connections.entries import DAY_S, Connection, Gap, RuleUse, RuleUses
+from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.rpc.protocol import KnownGuest
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
@@ -130,3 +132,19 @@ def test_the_report_lists_the_unused_rules_first_and_names_who_cannot_tell(desk:
     page = parse(desk.succeed("report").out)
     assert read(page, "section[@id='usage']//tbody/tr/th") == ["unused", "gap", "used", "open", "any"]
     assert read(page, "section[@id='usage']/header/span") == ["1 rule unused for 30 days."]
+
+
+def test_the_time_in_which_a_node_admitted_no_guest_is_a_gap_in_their_refusals(
+    desk: Desk, hosts: list[FakeHost]
+) -> None:
+    """Such a node's WireGuard drops their packets, so its rules never see them."""
+    db1, hub, _ = hosts
+    desk.succeed(f"guest add bob-phone --via web1 --endpoint 192.0.2.1 --public-key {encode_key(make_key())}")
+    net = parse_mesh_file(desk.file.read_bytes()).inventory.guest_nets["web1"].net
+    db1.routed_since = hub.routed_since = ()
+    assert list_gaps(ask(desk)) == {("db1", "unrouted")}
+    assert list_gaps(ask(desk, "--from web2")) == set()
+    assert "No such connection was made" in desk.succeed("connections --from bob-phone --to db1").out
+
+    db1.routed_since = ((net, NOW - 2 * DAY_S),)
+    assert (ask(desk, "--since 3d")["complete"], ask(desk, "--since 1d")["complete"]) == (False, True)

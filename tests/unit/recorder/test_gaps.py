@@ -176,3 +176,15 @@ def _suffer(host: Host, event: str) -> None:
         case "power cut":
             host.cut_power()
             host.boot()
+
+
+def test_an_answer_says_since_when_each_subnets_packets_have_reached_the_rules(host: Host) -> None:
+    assert host.search().routed_since == ()
+    host.wait(DAY_S)
+    accepted_at = int(host.now)
+    host.settings["accept-routes"] = "172.27.80.0/22=hub1"
+    for _ in range(2):
+        host.stop_recorder()
+        host.start_recorder()
+        host.wait()
+    assert [(str(subnet), since) for subnet, since in host.search().routed_since] == [("172.27.80.0/22", accepted_at)]

@@ -25,6 +25,7 @@ from wesher.common.connections.entries import (
     Connection,
     Entry,
     Gap,
+    RoutedSince,
     Span,
     Time,
     Visit,
@@ -69,6 +70,7 @@ class State:
     counters_mark: Annotated[str, make_pattern_validator("[0-9a-f+]+")] | None = None
     helper_stamp: int | None = None
     rules: tuple[tuple[RuleDigest, Time], ...] = ()
+    routed_since: RoutedSince = ()
 
 
 @dataclass(frozen=True, kw_only=True)

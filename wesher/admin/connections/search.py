@@ -65,7 +65,7 @@ def search(unit: str, question: SearchRecord) -> Excerpt:
     if state is None or not is_current:
         first = min(state.until, now) if state else question.since
         entries.append(Gap(first=first, last=now, reason=_explain_silence(instance)))
-    return select(entries, question, now)
+    return replace(select(entries, question, now), routed_since=state.routed_since if state else None)
 
 
 def _explain_silence(instance: Instance) -> str:
@@ -102,7 +102,8 @@ def search_for_owner(unit: str, question: SearchRecord) -> Excerpt:
         return excerpt
 
     admitted_first = sorted(excerpt.connections, key=lambda entry: not entry.is_admitted)
-    return Excerpt(
+    return replace(
+        excerpt,
         connections=tuple(sorted(admitted_first[:MAX_SENT_ENTRIES], key=lambda entry: entry.span)),
         visits=excerpt.visits[:MAX_SENT_ENTRIES],
         gaps=(Gap(first=question.since, last=int(clock.wall()), reason="results"), *excerpt.gaps[:MAX_SENT_ENTRIES]),

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Annotated, ClassVar, Final, Literal, NamedTuple, TypeVar
 
 from wesher.common.config.patterns import PatternIndex
-from wesher.common.parsing.fields import Address, MemberName, Port, Word
+from wesher.common.parsing.fields import Address, MemberName, Port, Subnet, Word
 from wesher.common.wording.text import replace_unprintable, shorten
 
 DAY_S: Final = 86400
@@ -40,6 +40,9 @@ read_time: Final = range(MAX_TIME + 1).index
 Time = Annotated[int, read_time]
 RuleText = Annotated[str, clip_rule]
 SourceKind = Literal["node", "guest", "other"]
+
+RoutedSince = tuple[tuple[Subnet, Time], ...]
+"""Each subnet that a node accepts, and since when. WireGuard drops the packets from any other before the rules."""
 
 
 class Span(NamedTuple):
@@ -108,7 +111,7 @@ class Gap(Entry):
 
     @property
     def may_hide_admissions(self) -> bool:
-        return self.reason not in ("refusals", "guests")
+        return self.reason not in ("refusals", "unrouted", "guests")
 
 
 _E = TypeVar("_E", bound=Entry)
@@ -173,11 +176,15 @@ class SearchRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class Excerpt:
-    """The entries that a search has found, each in the order of time. Apart from the `gaps`, it is complete."""
+    """The entries that a search has found, each in the order of time. Apart from the `gaps`, it is complete.
+
+    `routed_since` is None if the node keeps no record.
+    """
 
     connections: tuple[Connection, ...] = ()
     visits: tuple[Visit, ...] = ()
     gaps: tuple[Gap, ...] = ()
+    routed_since: RoutedSince | None = None
 
     def find_last_refusal(self) -> Connection | None:
         """Return the latest refusal of a source that has a name, or is not a node and so was selected by address."""

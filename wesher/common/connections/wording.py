@@ -43,6 +43,7 @@ _REASONS: Final = {
     "unreachable": "the node could not be asked",
     "nologin": "this computer has no login for it; run there: sudo wesher connections",
     "skew": "its clock differs from this computer's, so its entries have other times",
+    "unrouted": "it admitted no guest of a hub and didn't see their attempts, but no admitted connection is missing",
     "old": "its wesher is too old to keep a record",
 }
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from wesher.common.connections.entries import Connection, Excerpt, Gap, Visit
 from wesher.common.wording.text import Name
 
@@ -45,3 +45,16 @@ def name_guests(excerpt: Excerpt, guests: Mapping[Address, str]) -> Excerpt:
         else:
             connections.append(entry)
     return replace(excerpt, connections=tuple(connections))
+
+
+def add_unrouted_gap(excerpt: Excerpt, guest_nets: Collection[Network], since: int, until: int) -> Excerpt:
+    """Return the excerpt with a gap for as long as the node lacked a route to one of the `guest_nets`, as it does while
+    its rules admit nobody from there."""
+    if excerpt.routed_since is None:
+        return excerpt
+
+    routed_since = dict(excerpt.routed_since)
+    last = max((routed_since.get(net, until) for net in guest_nets), default=since)
+    if last <= since:
+        return excerpt
+    return replace(excerpt, gaps=(*excerpt.gaps, Gap(first=since, last=last, reason="unrouted")))
