@@ -216,11 +216,11 @@ def test_the_record_of_connections_has_its_entries_and_is_written_back_as_it_was
         ("gap", None, None, None),
     ]
 
-    before = (files / "coverage.json").read_text()
+    before = json.loads((files / "coverage.json").read_text())
     state = record_files.read_state(str(files))
     assert state is not None
     record_files.write_state(str(files), state)
-    assert (files / "coverage.json").read_text() == before
+    assert json.loads((files / "coverage.json").read_text()) == before | {"routed_since": []}
 
 
 def test_the_settings_have_no_mistake(files: Path) -> None:
