@@ -66,7 +66,7 @@ def check_answer(answer: Any, admissions: Collection[Admission], name: str, hone
     shown = {(entry["node"], entry["address"], entry["port"]) for entry in answer["connections"] if entry["admitted"]}
     assert shown <= {(admission.node.name, admission.address, admission.port) for admission in admissions}
 
-    with_gap = {gap["node"] for gap in answer["gaps"]}
+    with_gap = {gap["node"] for gap in answer["gaps"] if gap["reason"] != "unrouted"}  # that one hides no admission
     for node in honest_nodes:
         assert node.name in answer["nodes"]
         assert node.is_recording or node.name in with_gap
