@@ -205,7 +205,7 @@ class Prober:
         # payload instead, because intermediaries don't forward payloads.
         is_direct = is_from_pinged_ip or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD, DOZING_PAYLOAD)
 
-        if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
+        if is_direct and self._is_of_member(probe):
             self.round_trips.record(probe.name, now - probe.sent_at, is_late=not is_before_intermediaries)
             if is_before_intermediaries:  # an intermediary could have forged a later ack
                 self.working_keys[probe.name] = probe.key
@@ -329,7 +329,7 @@ class Prober:
 
         if probe.has_stream_ack:
             self._counters["reached over TCP only"] += 1
-            if probe.purpose is not ProbePurpose.NEWCOMER:
+            if self._is_of_member(probe):
                 self.working_keys[probe.name] = probe.key
             self._update_missed_pings(probe.name, answered_directly=False)
             return self._finish_answered(probe)
@@ -337,9 +337,14 @@ class Prober:
         if probe.purpose.is_regular:
             self.awareness.apply(probe.get_awareness_delta())
             self._on_probe_missed(probe.name)
-            if self._members.get(probe.name) is not None:
+            if self._is_of_member(probe):
                 self.round_trips.doubt(probe.name)  # its round trip may be longer than measured
         return ProbeFailed(probe)
+
+    def _is_of_member(self, probe: Probe) -> bool:
+        """Return whether the probe's result may be recorded. For a newcomer, or a member that was forgotten while the
+        probe ran, nothing would ever discard it."""
+        return probe.purpose is not ProbePurpose.NEWCOMER and self._members.get(probe.name) is not None
 
     def _finish_answered(self, probe: Probe) -> ProbeStep:
         """Improve the health score if the probe was a regular one, and return its success."""
