@@ -50,6 +50,18 @@ printf '[Resolve]\\nDNS={PUBLIC_DNS}\\nLLMNR=no\\nCache=no\\n' >/etc/systemd/res
 ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
 systemctl unmask systemd-resolved; systemctl enable systemd-resolved; systemctl restart systemd-resolved
 """
+# One lookup as early in the boot as a service can expect the network, and then five per second.
+KEEP_LOOKING_UP: Final = """
+cat >/etc/systemd/system/lookups.service <<'END'
+[Unit]
+After=network.target
+[Service]
+ExecStart=sh -c 'while :; do timeout 0.2 getent ahosts early.office.example & sleep 0.2; done'
+[Install]
+WantedBy=multi-user.target
+END
+systemctl enable --now lookups
+"""
 
 
 @dataclass
@@ -175,8 +187,14 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     assert RUN.install(old, EARLIER).status == 0
     until(lambda: list_written(old) == {"hub1", "gw1", "web1"}, 30, "the earlier release has only its own lines")
 
-    # While wesher is stopped, the aliases stay, and lead nowhere.
+    # While wesher is stopped, the aliases and the domain stay, and lead nowhere.
+    hub.run_ok("sh", "-ec", KEEP_LOOKING_UP)
+    for command in ("restart wesher", "restart wesher-privhelper", "kill -s KILL wesher", "stop wesher"):
+        hub.run_ok("systemctl", *command.split())
+        until(lambda: hub.run("systemctl", "start", "wesher").status == 0, 60, "wesher runs again")
+        until(lambda: "wesher-dns" not in hub.run_ok("ip", "link"), 30, "the placeholder has gone")
     hub.run_ok("systemctl", "stop", "wesher", "wesher-privhelper")
+    assert (resolve(hub, "printer.office.example"), resolve(hub, "www.example.org")) == (None, STRANGER)
     for name, address in (("wiki", team.addresses["old1"]), ("nas", NAS)):
         assert resolve(hub, name) == address
         assert hub.run("ip", "route", "get", address).status != 0
@@ -186,7 +204,12 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     # After a power cut, and a restart of systemd-resolved.
     hub = site.reboot("hub1")
     assert (resolve(hub, "wiki"), resolve(hub, "nas")) == (team.addresses["old1"], NAS)
+    until(lambda: hub.run("systemctl", "is-active", "wesher").status == 0, 60, "wesher has started")
+    assert "early.office.example" in office.router.asked
+    assert "early.office.example" not in office.public_dns.asked
+    hub.run_ok("systemctl", "disable", "--now", "lookups")
     await_names(office, wiki="old1")
+    assert "not found" in hub.run("resolvectl", "query", "nothing.office.example").err
     hub.run_ok("systemctl", "restart", "systemd-resolved")
     assert resolve(hub, "printer.office.example") == PRINTER
     site.await_no_complaint("hub1")
@@ -215,3 +238,12 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     team.run("wesher-owner apply --yes")
     assert resolve(hub, "printer.office.example") == STRANGER
     until(lambda: look_up(bob, "printer.office.example") == STRANGER, 30, "the guests ask the public DNS")
+    assert "wesher-dns" not in hub.run_ok("ip", "link")
+    assert "wesher-domains" not in hub.run_ok("ls", "/etc/systemd/system/multi-user.target.wants")
+
+    # Leaving gives the domain back too.
+    hub.run_ok("wesher", "set", f"split-dns=office.example={ROUTER}")
+    assert resolve(hub, "printer.office.example") == PRINTER
+    hub.run_ok("wesher", "leave")
+    assert resolve(hub, "printer.office.example") == STRANGER
+    assert "wesher-domains" not in hub.run_ok("ls", "/etc/systemd/system/multi-user.target.wants")

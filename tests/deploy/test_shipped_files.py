@@ -44,15 +44,18 @@ def test_each_shell_completes_the_commands_and_man_formats_their_pages(
 def test_the_templates_confine_a_second_meshs_agent_and_block_its_subnets_at_boot(
     factory: MachineFactory, machine: Machine
 ) -> None:
-    """wesher@.service only wants these two units, so it would start even if they failed."""
+    """wesher@.service only wants these units, so it would start even if they failed."""
     connect(machine)
     machine.run_ok("sh", "-ec", pages.SERVICES.find("sudo systemd-sysusers"))
-    machine.run_ok("wesher", "set", "--unit", "wesher@lab", "accept-routes=172.20.7.0/24")
+    machine.run_ok(
+        "wesher", "set", "--unit", "wesher@lab", "accept-routes=172.20.7.0/24", "split-dns=a.example=172.20.7.1"
+    )
     machine.run_ok("systemctl", "start", "wesher@lab")
     assert "wesher-egress/wesher_lab.service" in machine.run_ok("nft", "list", "tables")
     with factory.machine(machine.srv, machine.layer()) as rebooted:
         assert rebooted.run("systemctl", "is-active", "wesher-privhelper@lab").status != 0
         assert "unreachable 172.20.7.0/24" in rebooted.run_ok("ip", "route", "show", "table", "all")
+        assert rebooted.run_ok("systemctl", "is-active", "wesher-domains@lab").strip() == "active"
 
 
 @pytest.mark.parametrize("factory", ["trixie"], indirect=True)

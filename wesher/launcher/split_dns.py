@@ -3,12 +3,13 @@
 The domains and resolvers become properties of the mesh's interface. systemd-resolved then sends their queries through
 that interface or nowhere, and no others there. It remembers them across its own restarts, and forgets them along with
 the interface. So the helper's unit calls `update_split_dns` after each start, as root: the helper can't reach D-Bus.
+held_domains.py covers the time without that interface.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -21,8 +22,8 @@ from wesher.common.output.messages import UserError
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
 from wesher.common.wording.faults import Diagnosis, Fault
 
-_MARKER: Final = "/run/wesher-priv/{unit}.split-dns"
-"""Exists while the interface may have domains. The unit tests for it, so that other nodes don't wait for Python."""
+MARKER: Final = "/run/wesher-priv/{unit}.split-dns"
+"""Exists while the unit may have domains to take back. It tests for this, so that other nodes don't wait for Python."""
 
 
 def has_resolved() -> bool:
@@ -55,16 +56,21 @@ def update_split_dns(unit: str, settings: Settings) -> None:
         return
     interface = settings.get_text("interface")
     domains = select_tunnelled(settings)
-    marker = _MARKER.format(unit=unit)
+    marker = MARKER.format(unit=unit)
 
     if domains:
         write_file(marker, b"", durable=False)
-        # The domains come first, because an interface with servers but no domains would get all queries.
-        _run_resolvectl("domain", interface, *(f"~{split.domain}" for split in domains))
-        _run_resolvectl("dns", interface, *map(str, domains[0].resolvers))  # all domains have the same
+        assign_domains(interface, domains)
     elif os.path.exists(marker):
         _run_resolvectl("revert", interface)
         os.unlink(marker)
+
+
+def assign_domains(interface: str, domains: Sequence[SplitDomain]) -> None:
+    """Have the queries for these `domains` sent through the interface. Raises UserError if systemd-resolved refuses."""
+    # The domains come first, because an interface with servers but no domains would get all queries.
+    _run_resolvectl("domain", interface, *(f"~{split.domain}" for split in domains))
+    _run_resolvectl("dns", interface, *map(str, domains[0].resolvers))  # all domains have the same
 
 
 def find_missing_split_dns(interface: str) -> Iterator[Diagnosis]:

@@ -247,14 +247,19 @@ def _guard_at_boot(helper_unit: str) -> None:
     if "-privhelper" not in helper_unit:
         return
     for link in (_locate_blocking_link(helper_unit), _HOSTS_LINK):
-        # An instance such as wesher-block@lab.service has no file of its own, only its template.
-        unit_file_name = re.sub("@.*", "@.service", os.path.basename(link))
-        candidates = [f"{directory}/{unit_file_name}" for directory in _UNIT_DIRECTORIES]
-        unit_files = [path for path in candidates if os.path.exists(path)]
-        if unit_files:
-            with suppress(OSError), umask(0o022):
-                os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
-                os.symlink(unit_files[0], link)
+        link_unit(link)
+
+
+def link_unit(link: str) -> None:
+    """Create a `link` in a target's .wants directory to the unit of that name, if it is installed and /etc writable."""
+    # An instance such as wesher-block@lab.service has no file of its own, only its template.
+    unit_file_name = re.sub("@.*", "@.service", os.path.basename(link))
+    candidates = [f"{directory}/{unit_file_name}" for directory in _UNIT_DIRECTORIES]
+    unit_files = [path for path in candidates if os.path.exists(path)]
+    if unit_files:
+        with suppress(OSError), umask(0o022):
+            os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
+            os.symlink(unit_files[0], link)
 
 
 def _locate_blocking_link(helper_unit: str) -> str:

@@ -34,6 +34,7 @@ _OTHERS: Final = (
     "wesher-wireguard-go*",
     "wesher-443*",
     "wesher-block*",
+    "wesher-domains*",
     "wesher-egress*",
     "wesher-hosts*",
     "wesher-mounts*",

@@ -45,10 +45,13 @@ class NextBoot:
         UserError."""
         if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
             return False
+        from wesher.launcher.held_domains import forget_domains  # noqa: PLC0415 - pyroute2 is slow to import
+
         helper_unit = self.service.unit.helper["Id"].removesuffix(".service")
         systemctl("disable", "--quiet", self.service.name)
         systemctl("stop", self.service.name, helper_unit, f"{helper_unit}.socket")
         stop_guarding_at_boot(helper_unit)
+        forget_domains(Instance.of_unit(self.service.name))
         # The agent's unit starts wireguard-go again if the node rejoins and the kernel has no WireGuard.
         run_program("systemctl", "disable", "--now", Instance.of_unit(self.service.name).get_unit("wireguard-go"))
         return _was_enabled_when_read(self.service)

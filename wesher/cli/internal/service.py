@@ -84,6 +84,24 @@ def split_dns(unit: str) -> None:
     update_split_dns(unit, Settings(os.environ))
 
 
+@service.command("hold-domains")
+@click.argument("unit")
+def hold_domains(unit: str) -> None:
+    """Block the queries for UNIT's split domains."""
+    from wesher.launcher import held_domains  # noqa: PLC0415
+
+    held_domains.hold_domains(Instance.of_unit(unit), Settings(os.environ))
+
+
+@service.command("release-domains")
+@click.argument("unit")
+def release_domains(unit: str) -> None:
+    """Leave UNIT's split domains to its tunnels."""
+    from wesher.launcher import held_domains  # noqa: PLC0415
+
+    held_domains.release_domains(Instance.of_unit(unit), Settings(os.environ))
+
+
 @service.command()
 @click.argument("unit")
 def confine(unit: str) -> None:

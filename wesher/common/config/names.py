@@ -18,6 +18,9 @@ MAX_ALIASES: Final = 900
 MAX_SPLIT_DOMAINS: Final = 32  # as many as systemd-resolved takes for one interface, before version 246
 _MAX_RESOLVERS: Final = 3  # as many as a client has time to ask (common/dns/transport.py)
 
+PLACEHOLDER_PREFIX: Final = "wesher-dns"
+"""Starts the names of the interfaces that hold the split domains while there is no tunnel."""
+
 _MAX_DOMAIN_CHARS: Final = 253
 _DOMAIN: Final = re.compile(r"((?!-)[a-z0-9_-]{1,63}(?<!-)\.)*[a-z]([a-z0-9-]{0,61}[a-z0-9])?")
 

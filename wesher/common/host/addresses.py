@@ -28,6 +28,7 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.netlink import Netlink, attributes, connect, unpack_int
 from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.config.names import PLACEHOLDER_PREFIX
 from wesher.common.config.options import DISCARD_PORT
 
 DEFAULT_ROUTE_TARGETS: Final = (IPv4Address("192.0.2.1"), IPv6Address("2001:db8::1"))
@@ -166,7 +167,7 @@ class InterfaceKind(Enum):
     NETWORK = auto()  # other hosts
     POINT_TO_POINT = auto()  # a single other end, without ARP: for example a VPN or a modem
     GUESTS = auto()  # only this host's containers and virtual machines, unless it has the default route
-    UNUSABLE = auto()  # loopback, down, or the tunnels to this node's guests
+    UNUSABLE = auto()  # loopback, down, the tunnels to this node's guests, or the placeholder for split domains
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +299,7 @@ class InterfaceReader:
         unless it is named like an Ethernet port."""
         answer = fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(name), b"", b""))
         (flags,) = struct.unpack_from("=H", answer, 16)  # they follow the name
-        if flags & _LOOPBACK or not flags & _UP or name == GUESTS_INTERFACE:
+        if flags & _LOOPBACK or not flags & _UP or name == GUESTS_INTERFACE or name.startswith(PLACEHOLDER_PREFIX):
             return InterfaceKind.UNUSABLE
 
         is_guest = self._guests.get(name)  # None if it appeared after startup

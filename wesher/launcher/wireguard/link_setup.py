@@ -26,7 +26,7 @@ from wesher.common.host.wireguard import Backend
 from wesher.common.wording.faults import Fault
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
 
-_NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}
+NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}
 
 
 def set_up_link(pinned: Pinned, uapi: socket.socket | None, node_key: bytes | None, *, keep: bool) -> WireGuardLink:
@@ -96,7 +96,7 @@ def configure_link(routing: IPRoute, pinned: Pinned) -> int:
     index: int = link["index"]
     routing.link("set", index=index, ifalias=ALIAS, mtu=pinned.mtu)
     try:
-        routing.link("set", index=index, IFLA_AF_SPEC=_NO_LINK_LOCAL_ADDRESS)
+        routing.link("set", index=index, IFLA_AF_SPEC=NO_LINK_LOCAL_ADDRESS)
     except NetlinkError:
         if pinned.overlay_net.version == 6:
             raise  # an IPv4 overlay also works on a host without IPv6
