@@ -148,3 +148,18 @@ def test_the_time_in_which_a_node_admitted_no_guest_is_a_gap_in_their_refusals(
 
     db1.routed_since = ((net, NOW - 2 * DAY_S),)
     assert (ask(desk, "--since 3d")["complete"], ask(desk, "--since 1d")["complete"]) == (False, True)
+
+
+def test_revoking_a_hubs_only_guest_does_not_hide_that_gap(desk: Desk, hosts: list[FakeHost]) -> None:
+    db1, hub, _ = hosts
+    desk.succeed(f"guest add bob-phone --via web1 --endpoint 192.0.2.1 --public-key {encode_key(make_key())}")
+    desk.succeed("revoke bob-phone")
+    db1.routed_since = hub.routed_since = ()
+    assert list_gaps(ask(desk)) == list_gaps(ask(desk, "--from bob-phone")) == {("db1", "unrouted")}
+
+
+def test_the_report_shows_a_rule_with_the_group_that_the_file_names(desk: Desk, hosts: list[FakeHost]) -> None:
+    desk.append('["@both"]\nmembers = ["web1", "web2"]')
+    hosts[0].rule_uses = RuleUses(now=NOW, uses=(RuleUse(rule="web1+web2:10.0.0.1:53", idle_since=0),))
+    page = parse(desk.succeed("report").out)
+    assert read(page, "section[@id='usage']//tbody/tr/th")[0] == "@both:10.0.0.1:53"

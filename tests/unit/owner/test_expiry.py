@@ -212,7 +212,8 @@ def test_an_expired_guest_is_extended_with_one_command(office: Office) -> None:
     assert "\nexpires = 2030-02-01T17:00:00Z  # see ticket 7\n" in office.desk.file.read_text()
     assert office.list_served() == {"anna-mac": None, "carl": TODAY + 31 * DAY_S + 17 * 3600}
     office.desk.succeed("plan")
-    office.desk.succeed("guest extend carl --expires '2030-02-01 17:00Z'")  # as after an interruption
+    done = office.desk.succeed("guest extend carl --expires '2030-02-01 17:00Z'")  # as after an interruption
+    assert "already lets carl in until Friday, 2030-02-01" in done.screen
 
 
 @pytest.mark.parametrize(

@@ -669,3 +669,14 @@ def test_a_group_reaches_nothing_once_it_is_removed(team: Team) -> None:
     assert "@bob" in team.assert_refused("remove bob").screen
     team.desk.succeed("remove @bob")
     assert team.list_reached("@bob") == set()
+
+
+def test_revoke_points_out_the_rules_that_a_guest_leaves_behind_and_why_knows_its_fate(desk: Desk) -> None:
+    desk.own("hub1", "db1")
+    desk.succeed(f"guest add carl --via hub1 --endpoint 192.0.2.1 --public-key {encode_key(make_key())} --open '*'")
+    desk.append('["db*"]\nallow = ["carl:5432"]')
+    desk.succeed("apply")
+    assert "still mentions carl on line" in desk.succeed("revoke carl").screen
+
+    done = desk.run("why carl db1:5432")
+    assert (done.status, "the guest carl has been revoked" in done.screen) == (1, True)

@@ -16,7 +16,7 @@ from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet import census
-from wesher.owner.fleet.connections import MeshRecord, add_unrouted_gap, name_guests
+from wesher.owner.fleet.connections import MeshRecord, add_unrouted_gap, name_guests, select_guest_nets
 from wesher.owner.fleet.guests import list_served
 from wesher.owner.fleet.members import list_members_without_login
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
@@ -73,14 +73,11 @@ def show_connections(project: Project, source: str, destination: Destination, si
 
         now = int(clock.wall())
         excerpts = search_records(session, question, names, facts, now)
-        hubs = {
-            tunnel.via
-            for _, tunnel in inventory.tunnels
-            if question.sources is None or tunnel.address in question.addresses
-        }
+        asked_guests = list(guests) if question.sources is None else question.addresses
+        guest_nets = select_guest_nets(inventory, asked_guests)
         for name, excerpt in excerpts.items():
-            guest_nets = [inventory.guest_nets[hub].net for hub in hubs if hub.lower() != name.lower()]
-            excerpts[name] = add_unrouted_gap(name_guests(excerpt, guests), guest_nets, since, now)
+            other_nets = [net for hub, net in guest_nets.items() if hub.lower() != name.lower()]
+            excerpts[name] = add_unrouted_gap(name_guests(excerpt, guests), other_nets, since, now)
 
         record = MeshRecord(since, now, excerpts)
         if as_json:

@@ -30,7 +30,10 @@ def extend_guest(project: Project, name: str, expires_at: int, *, is_file_only: 
 
     edit = partial(Editor.set_value, name=name, key="expires", value=to_datetime(expires_at))
     after = project.read_trusted(edit)  # only in memory so far
-    terminal.say(f"The access of {name} will last until {describe_deadline(expires_at)}.")
+    if expires_at == entry.expires_at:  # an interrupted run may still have to reach the hubs
+        terminal.say(f"{project.path} already lets {name} in until {describe_deadline(expires_at)}.")
+    else:
+        terminal.say(f"The access of {name} will last until {describe_deadline(expires_at)}.")
 
     if is_file_only:
         terminal.confirm(f"Write that to {project.path}?", is_given=yes, no="nothing was changed")

@@ -92,6 +92,9 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
             are_forgotten = _forget_revoked_guests(project, session, revocation.guest_revocation, cut_off)
             if not are_forgotten:
                 terminal.show(_TIDY_UP_HINT)
+            with suppress(CommandError, OSError):  # the file is missing or unreadable
+                for name in sorted(filter(GUEST_NAME.fullmatch, revocation.guest_revocation.list_names())):
+                    project.point_out_mentions(name)
 
 
 def _forget_revoked_guests(

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from privhelper.addressing import Address, Network
 from wesher.common.connections.entries import Connection, Excerpt, Gap, Visit
+from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.wording.text import Name
 
 
@@ -45,6 +46,15 @@ def name_guests(excerpt: Excerpt, guests: Mapping[Address, str]) -> Excerpt:
         else:
             connections.append(entry)
     return replace(excerpt, connections=tuple(connections))
+
+
+def select_guest_nets(inventory: Inventory, addresses: Collection[Address]) -> dict[str, Network]:
+    """Return the guests' network of each hub that has, or has had, a guest at one of the `addresses`."""
+    return {
+        hub: guest_net.net
+        for hub, guest_net in inventory.guest_nets.items()
+        if any(address in guest_net.net for address in addresses)
+    }
 
 
 def add_unrouted_gap(excerpt: Excerpt, guest_nets: Collection[Network], since: int, until: int) -> Excerpt:

@@ -81,6 +81,11 @@ class GuestHistory:
                 return witness
         return ""
 
+    def has_revoked(self, name: str) -> bool:
+        """Return whether there have been guests of this name, and all of them are revoked."""
+        keys = [guest.public_key for guest in self.known if guest.name.raw == name]
+        return bool(keys) and all(key in self.revoked_keys for key in keys)
+
     @cached_property
     def _holders_by_address(self) -> dict[Address, list[KnownGuest]]:
         """The guests that have ever had each address."""

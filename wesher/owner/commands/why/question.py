@@ -19,6 +19,7 @@ from wesher.common.rpc.protocol import Facts, Member
 from wesher.common.wire.endpoint import Endpoint, is_private
 from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
+from wesher.owner.fleet.guest_history import GuestHistory
 from wesher.owner.local.project import select_hubs
 
 
@@ -174,6 +175,8 @@ def resolve(
     entrance_name = tunnel.via.lower() if tunnel else arguments.source
     entrance = nodes.get(entrance_name)
     if entrance is None:
+        if guest is None and GuestHistory.pool(facts).has_revoked(arguments.source):
+            raise CommandError(f"the guest {Name(arguments.source)} has been revoked, so there is no path to test")
         fix = _suggest(arguments.source, [*inventory.guests, *nodes]) or "; `wesher-owner status` lists them"
         raise CommandError(f"{Name(arguments.source)} is neither a known node nor a guest of the mesh file{fix}")
 

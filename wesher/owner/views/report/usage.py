@@ -10,6 +10,7 @@ from typing import Final
 from wesher.common.config.expiry import to_datetime
 from wesher.common.config.options import MAX_ACCESS_RULES
 from wesher.common.connections.entries import DAY_S, UNUSED_AFTER_S, RuleUse, RuleUses
+from wesher.owner.views.effects import GroupNames
 from wesher.owner.views.report.devices import Device, Mesh
 
 MAX_ROWS: Final = 1000
@@ -34,6 +35,7 @@ class UsageRow:
 
 def list_usage(mesh: Mesh) -> list[UsageRow]:
     """Return the rows, with the unused rules first."""
+    group_names = GroupNames(mesh.inventory)
     groups: dict[tuple[Usage, str], dict[str, RuleUse]] = {}
     for name, answer in mesh.fleet.rule_uses.items():
         for use in answer.uses[:MAX_ACCESS_RULES]:
@@ -42,7 +44,9 @@ def list_usage(mesh: Mesh) -> list[UsageRow]:
     rows = []
     for (usage, rule), uses in sorted(groups.items())[:MAX_ROWS]:
         nodes = [mesh.nodes[name] for name in uses]
-        rows.append(UsageRow(rule, usage, nodes, _describe(usage, list(uses.values()))))
+        sources, colon, target = rule.partition(":")
+        as_written = group_names.describe(sources.split("+")) + colon + target
+        rows.append(UsageRow(as_written, usage, nodes, _describe(usage, list(uses.values()))))
     return rows
 
 
