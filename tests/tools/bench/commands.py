@@ -65,7 +65,7 @@ ON_A_HOST: Final = {
     "check": "check",
     "check --json": "check --json",
     "set": "set",
-    "set NAME=VALUE": "set allow=db1:22",
+    "set NAME=VALUE": "set keepalive=20",
     "set --file": "set --file /root/mesh.toml",
     "connections": "connections",
     "connections --json": "connections --json",
@@ -156,7 +156,7 @@ def measure_host_commands(program: Program) -> Iterator[Result]:
         first.run("systemctl enable --now wesher")
         host.machine.write("/root/token", first.run("wesher invite"))
         host.machine.write("/root/address", first.run("wesher ip"))
-        host.machine.write("/root/mesh.toml", '[web1]\nallow = ["db1:443"]\n')
+        host.machine.write("/root/mesh.toml", '[web1]\nmtu = 1400\n')
 
         for command, words in ON_A_HOST.items():
             cpu_ms = host.machine.run_ok("/opt/wesher/current/bin/python", "-c", TIMER, f"wesher {words}")
