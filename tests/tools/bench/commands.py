@@ -23,6 +23,7 @@ TIMEOUT_S: Final = 600
 
 TIMER: Final = """
 import os, sys, termios
+import resource  # wait4 would only load it after `wesher uninstall` has deleted it
 pid, terminal = os.forkpty()
 if not pid:
     termios.tcsetwinsize(0, (50, 120))
