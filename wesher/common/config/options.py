@@ -698,7 +698,7 @@ PINNED_OPTIONS: Final = (
     Option("wireguard-port", "PORT", "51820", parse_port, OptionGroup.WIREGUARD,
         "The UDP port for the tunnels. Must be the same on every node."),
     Option("mtu", "BYTES", "1420", lambda text: _parse_number(text, 576, 65535), OptionGroup.WIREGUARD,
-        "The MTU of the tunnels. Must be at least 80 bytes below that of the network between the nodes."),
+        "The MTU of the tunnels: at least 60 bytes below that of the network between the nodes, or 80 over IPv6."),
     Option("max-peers", "N", "1000", lambda text: _parse_number(text, 1, MAX_PEERS_LIMIT), OptionGroup.WIREGUARD,
         f"The maximum number of WireGuard peers, up to {MAX_PEERS_LIMIT}."),
     Option("keepalive", "SECONDS", "0", lambda text: _parse_number(text, 0, 65535), OptionGroup.WIREGUARD,
