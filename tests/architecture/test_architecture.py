@@ -43,7 +43,7 @@ HOMES = {  # a library, and the only modules that may import it
         "wesher.owner.local.key_copies",
         "wesher.owner.remote.handshake",
     },
-    "pyroute2": {"wesher.launcher.wireguard.link_setup", "wesher.launcher.held_domains"},
+    "pyroute2": {"wesher.launcher.wireguard.link_setup", "wesher.launcher.domain_handover"},
     "msgpack": {"wesher.common.wire.structs", "wesher.common.wire.codec", "wesher.common.admission.token"},
     "jeepney": {"wesher.common.service.dbus"},
     "dns": {"wesher.common.dns.messages", "wesher.gateway.names.answers"},

@@ -208,6 +208,7 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     assert "early.office.example" in office.router.asked
     assert "early.office.example" not in office.public_dns.asked
     hub.run_ok("systemctl", "disable", "--now", "lookups")
+    assert "ordering cycle" not in hub.run_ok("journalctl", "--boot")
     await_names(office, wiki="old1")
     assert "not found" in hub.run("resolvectl", "query", "nothing.office.example").err
     hub.run_ok("systemctl", "restart", "systemd-resolved")
@@ -241,9 +242,12 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     assert "wesher-dns" not in hub.run_ok("ip", "link")
     assert "wesher-domains" not in hub.run_ok("ls", "/etc/systemd/system/multi-user.target.wants")
 
-    # Leaving gives the domain back too.
+    # Only leaving gives the domain back.
     hub.run_ok("wesher", "set", f"split-dns=office.example={ROUTER}")
     assert resolve(hub, "printer.office.example") == PRINTER
+    hub.run_ok("systemctl", "kill", "-s", "USR1", "wesher")  # it exits without systemd having asked
+    until(lambda: hub.run("systemctl", "is-active", "wesher").out.strip() == "inactive", 60, "wesher has exited")
+    assert resolve(hub, "printer.office.example") is None
     hub.run_ok("wesher", "leave")
     assert resolve(hub, "printer.office.example") == STRANGER
     assert "wesher-domains" not in hub.run_ok("ls", "/etc/systemd/system/multi-user.target.wants")

@@ -2,28 +2,21 @@
 
 The domains and resolvers become properties of the mesh's interface. systemd-resolved then sends their queries through
 that interface or nowhere, and no others there. It remembers them across its own restarts, and forgets them along with
-the interface. So the helper's unit calls `update_split_dns` after each start, as root: the helper can't reach D-Bus.
-held_domains.py covers the time without that interface.
+the interface. The helper can't reach D-Bus, so the agent's unit sets them, as root (domain_handover.py).
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final
 
 from privhelper.rules import covers
 from wesher.common.config.names import SplitDomain
 from wesher.common.config.settings import Settings
-from wesher.common.host.files import write_file
 from wesher.common.host.programs import run_program
 from wesher.common.output.messages import UserError
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
 from wesher.common.wording.faults import Diagnosis, Fault
-
-MARKER: Final = "/run/wesher-priv/{unit}.split-dns"
-"""Exists while the unit may have domains to take back. It tests for this, so that other nodes don't wait for Python."""
 
 
 def has_resolved() -> bool:
@@ -49,23 +42,6 @@ def select_tunnelled(settings: Settings) -> list[SplitDomain]:
     return domains
 
 
-def update_split_dns(unit: str, settings: Settings) -> None:
-    """Give the interface of the helper `unit` the domains in its `settings`, or take the former ones away. Raises
-    UserError if systemd-resolved refuses."""
-    if not has_resolved():
-        return
-    interface = settings.get_text("interface")
-    domains = select_tunnelled(settings)
-    marker = MARKER.format(unit=unit)
-
-    if domains:
-        write_file(marker, b"", durable=False)
-        assign_domains(interface, domains)
-    elif os.path.exists(marker):
-        _run_resolvectl("revert", interface)
-        os.unlink(marker)
-
-
 def assign_domains(interface: str, domains: Sequence[SplitDomain]) -> None:
     """Have the queries for these `domains` sent through the interface. Raises UserError if systemd-resolved refuses."""
     # The domains come first, because an interface with servers but no domains would get all queries.
@@ -73,8 +49,13 @@ def assign_domains(interface: str, domains: Sequence[SplitDomain]) -> None:
     _run_resolvectl("dns", interface, *map(str, domains[0].resolvers))  # all domains have the same
 
 
+def revert_domains(interface: str) -> None:
+    """Take the domains and their resolvers from the interface. Raises UserError if systemd-resolved refuses."""
+    _run_resolvectl("revert", interface)
+
+
 def find_missing_split_dns(interface: str) -> Iterator[Diagnosis]:
-    """Yield a fault if systemd-resolved lacks a domain or a resolver that the running helper's unit should have set."""
+    """Yield a fault if systemd-resolved lacks a domain or a resolver that the running helper's settings have."""
     published = ConfiguredSettings(interface)
     settings = published.recall_all().with_values({"routes": published.recall("own-subnets") or ""})
     domains = select_tunnelled(settings)

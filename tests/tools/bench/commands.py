@@ -157,7 +157,7 @@ def measure_host_commands(program: Program) -> Iterator[Result]:
         first.run("systemctl enable --now wesher")
         host.machine.write("/root/token", first.run("wesher invite"))
         host.machine.write("/root/address", first.run("wesher ip"))
-        host.machine.write("/root/mesh.toml", '[web1]\nmtu = 1400\n')
+        host.machine.write("/root/mesh.toml", "[web1]\nmtu = 1400\n")
 
         for command, words in ON_A_HOST.items():
             cpu_ms = host.machine.run_ok("/opt/wesher/current/bin/python", "-c", TIMER, f"wesher {words}")

@@ -189,6 +189,10 @@ def stop_everything() -> None:
         _stop_active(*_OTHERS)  # `wesher gateway` starts its watcher again if it has to leave a table
         run_program("systemctl", "reset-failed", *_HELPERS, *_OTHERS)
 
+        from wesher.launcher.domain_handover import forget_all_domains  # noqa: PLC0415 - pyroute2 is slow to import
+
+        forget_all_domains()  # a node that never got into the mesh had nothing to leave
+
     for directory in (*Path("/var/lib").glob("wesher-priv*"), *Path("/var/lib").glob("wesher.connections*")):
         with suppress(OSError):  # a directory that isn't empty stays, because it may hold a node key or a record
             directory.rmdir()

@@ -45,7 +45,7 @@ class NextBoot:
         UserError."""
         if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
             return False
-        from wesher.launcher.held_domains import forget_domains  # noqa: PLC0415 - pyroute2 is slow to import
+        from wesher.launcher.domain_handover import forget_domains  # noqa: PLC0415 - pyroute2 is slow to import
 
         helper_unit = self.service.unit.helper["Id"].removesuffix(".service")
         systemctl("disable", "--quiet", self.service.name)

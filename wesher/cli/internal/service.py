@@ -24,7 +24,6 @@ from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import adapt_commands
 from wesher.launcher.egress_unit import confine_agent
 from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
-from wesher.launcher.split_dns import update_split_dns
 from wesher.launcher.units import (
     block_known_addresses,
     keep_guard,
@@ -77,29 +76,22 @@ def refresh(unit: str) -> None:
     refresh_helper(unit, click.echo)
 
 
-@service.command("split-dns")
-@click.argument("unit")
-def split_dns(unit: str) -> None:
-    """Tell systemd-resolved the domains of the helper UNIT."""
-    update_split_dns(unit, Settings(os.environ))
-
-
 @service.command("hold-domains")
 @click.argument("unit")
 def hold_domains(unit: str) -> None:
     """Block the queries for UNIT's split domains."""
-    from wesher.launcher import held_domains  # noqa: PLC0415
+    from wesher.launcher import domain_handover  # noqa: PLC0415
 
-    held_domains.hold_domains(Instance.of_unit(unit), Settings(os.environ))
+    domain_handover.hold_domains(Instance.of_unit(unit), Settings(os.environ))
 
 
 @service.command("release-domains")
 @click.argument("unit")
 def release_domains(unit: str) -> None:
     """Leave UNIT's split domains to its tunnels."""
-    from wesher.launcher import held_domains  # noqa: PLC0415
+    from wesher.launcher import domain_handover  # noqa: PLC0415
 
-    held_domains.release_domains(Instance.of_unit(unit), Settings(os.environ))
+    domain_handover.release_domains(Instance.of_unit(unit), Settings(os.environ))
 
 
 @service.command()

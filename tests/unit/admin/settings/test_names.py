@@ -11,7 +11,8 @@ import pytest
 from wesher.admin.settings import names
 from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
-from wesher.launcher import split_dns
+from wesher.common.service.instance import Instance
+from wesher.launcher import domain_handover, split_dns
 from wesher.launcher.wireguard.held_names import WrittenName
 
 SPLIT = Settings().with_values({"split-dns": "corp=10.1.0.1+10.2.0.1", "accept-routes": "10.1.0.0/16"})
@@ -50,7 +51,9 @@ def test_only_resolvers_behind_a_tunnel_go_on_the_interface(
         return CompletedProcess(words, 0, "", "")
 
     monkeypatch.setattr(split_dns, "run_program", run_program)
-    monkeypatch.setattr(split_dns, "_MARKER", f"{tmp_path}/{{unit}}")
+    monkeypatch.setattr(domain_handover, "_MARKER", f"{tmp_path}/{{unit}}")
+    monkeypatch.setattr(domain_handover, "_locate_boot_link", lambda _: f"{tmp_path}/wants/none.service")
+    monkeypatch.setattr(domain_handover, "_delete_placeholder", lambda _: None)
     for settings in (SPLIT, SPLIT.with_values(change), SPLIT.with_values(change)):
-        split_dns.update_split_dns("wesher-privhelper", settings)
+        domain_handover.release_domains(Instance(), settings)
     assert calls == ["domain wgoverlay ~corp", "dns wgoverlay 10.1.0.1", "revert wgoverlay"]
