@@ -55,7 +55,7 @@ def run() -> None:
 
 @service.command()
 def block() -> None:
-    """Block the addresses of known nodes and the accepted subnets."""
+    """Block known nodes' addresses and the accepted subnets."""
     block_known_addresses()
 
 

@@ -973,7 +973,8 @@ def test_the_record_names_a_guest_through_new_rules_and_its_revocation(history: 
 
     answer = json.loads(history.team.run("anna", "connections --json --from bob-phone").out)
     admitted = {(entry["node"], entry["port"], entry["count"]) for entry in answer["connections"] if entry["admitted"]}
-    assert (admitted, answer["gaps"]) == ({("web1", 443, 2), (HUB, 22, 1)}, [])
+    assert admitted == {("web1", 443, 2), (HUB, 22, 1)}
+    assert {gap["reason"] for gap in answer["gaps"]} == {"unrouted"}  # no node admits a guest any more
 
 
 @pytest.mark.parametrize("removal", REMOVALS, ids=repr)
