@@ -241,6 +241,26 @@ def test_an_operator_can_replace_a_leaked_key_on_each_node_without_a_grace(make_
     assert shown(first) == text  # the options still have the old one
 
 
+def test_the_thief_of_a_replaced_key_loses_the_tunnels_when_forgotten(make_lab: Callable[[int], Lab]) -> None:
+    """This is the procedure in security/hostile-nodes.md."""
+    first, second, thief = nodes = make_lab(3).nodes
+    start_mesh(nodes)
+    text = base64.b64encode(os.urandom(32))
+    for node in (first, second):
+        node.write("/run/new.key", text)
+        node.wesher("key", "rotate", "--key-file", "/run/new.key")
+
+    for node in (first, second):
+        until(lambda n=node: states(n)[thief.name] == "failed", 30, "the thief is no longer understood")
+        until(lambda n=node: thief.ping(n.name), 5, "its tunnel still works")
+
+    first.wesher("forget", thief.name)
+
+    for node in (first, second):
+        until(lambda n=node: not thief.ping(n.name) and thief.name not in states(n), 10, "its tunnel is gone")
+    until(lambda: first.ping(second.name), 5, "the honest nodes still have theirs")
+
+
 def restarted(daemon: Daemon, node: Node, nodes: Sequence[Node]) -> None:
     """Stop a node, and start it with the same options."""
     daemon.signal(signal.SIGTERM)
