@@ -112,8 +112,11 @@ class Scene:
         await_mesh(nodes)
         self.addresses = {node.name: status(node)["node"]["overlay_addr"] for node in nodes} | {"nas": NAS}
         guests = (
-            protocol.Guest(name=Name(name), reach=(OWNER.net, OFFICE), address=one.address, public_key=one.public_key)
-            for name, one in write_file(GUESTS[:2]).inventory.guests.items()  # the others never connect
+            protocol.Guest(
+                name=Name(name), reach=(OWNER.net, OFFICE), address=tunnel.address, public_key=tunnel.public_key
+            )
+            for name, entry in write_file(GUESTS[:2]).inventory.guests.items()  # the others never connect
+            for tunnel in entry.tunnels
         )
         call(self.hub, protocol.ServeGuests(net=NET, host=self.hub.address, port=51821, guests=tuple(guests)))
         self.db.wesher("gateway")

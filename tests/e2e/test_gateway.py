@@ -547,10 +547,16 @@ def test_the_watcher_restores_forwarding_for_members_and_guests_and_keeps_strang
     watcher = gateway.start("gateway", "--watch")
     until(lambda: is_forwarding(gateway), 10, "the watcher has set up forwarding for the guest")
     gateway.wesher("gateway", "--routes", OFFICE)
-    rules = sorted(list_rules(gateway).replace(",", "").split())
+
+    def read_table() -> list[str]:
+        """The rest of the ruleset is the backstop, whose counters change."""
+        return sorted(gateway.run("nft", "list", "table", "ip", "wesher", check=False).stdout.replace(",", "").split())
+
+    rules = read_table()
+    assert OFFICE in rules
     for event in ("nft flush ruleset", "nft flush chain ip wesher crossing", "sysctl -w net.ipv4.ip_forward=0"):
         gateway.run(*event.split())
-        until(lambda: sorted(list_rules(gateway).replace(",", "").split()) == rules, 10, f"rules after {event}")
+        until(lambda: read_table() == rules, 10, f"rules after {event}")
         until(lambda: member.ping("172.20.7.50") and phone.ping("172.20.7.50"), 10, f"forwarding after {event}")
     assert not desk.ping("10.1.2.3")
     assert not phone.ping("172.31.87.1")

@@ -80,7 +80,9 @@ def test_each_restart_that_a_remedy_names_helps(make_lab: Callable[[int], Lab]) 
     line = second.find(expect(Fault.PEER_OUTSIDE_NET))
     for machine in (first, second):
         machine.follow(line, NET="10.98.0.0/16")
-    assert_whole(first, second)
+    third.options["--overlay-net"] = "10.98.0.0/16"
+    third.start()
+    assert_whole(first, second, third)
 
 
 @pytest.mark.cures("OTHER_NET")
