@@ -205,7 +205,7 @@ def test_a_node_without_static_addresses_refuses_a_member_with_a_given_address(m
         (("--static-addresses", "--address", "10.0.0.0"), "is the first or last address of 10.0.0.0/8"),
         (
             ("--static-addresses", "--address", "10.0.0.5/8"),
-            "is not a valid IP address; use one inside the overlay net",
+            "is not a valid IP address; use it without the prefix length",
         ),
         (
             ("--static-addresses", "--overlay-net", "192.168.0.0/16", "--address", "192.168.77.200"),

@@ -42,7 +42,7 @@ def test_a_broken_tunnel_and_a_dead_node_are_one_finding_each(make_lab: Callable
         browser.open(page)
         assert (browser.read(".finding a"), browser.read("aside")) == ([second.name, third.name], [])
         assert browser.read("#paths .legend > span") == ["2 direct", "1 broken"]
-        assert browser.read("td") == ["22"]
+        assert browser.read("#access td") == ["22"]
         browser.click(".finding a")
         assert browser.read("aside h2, aside .BROKEN + dd") == [second.name, third.name]
         browser.click("aside:target .BROKEN + dd a")
@@ -56,4 +56,4 @@ def test_a_broken_tunnel_and_a_dead_node_are_one_finding_each(make_lab: Callable
         page.write_bytes(subprocess.check_output(command) + planted)
         browser.open(page)
         assert browser.read(".finding a") == [third.name]
-        assert browser.read("tr:has(.unknown) th") == [third.name]
+        assert browser.read("#access tr:has(.unknown) th") == [third.name]

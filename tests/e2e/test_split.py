@@ -135,7 +135,8 @@ def test_a_node_leaves_the_mesh_if_its_helper_is_stopped(pair: tuple[Split, Node
     """The helper informs the agent, which leaves. Then only the link of wireguard-go is left."""
     split, second = pair
     before = split.node.hosts()
-    assert before != (clean := before[: before.index(managed_names(split.node)[second.name].encode())])
+    clean = b"".join(line for line in before.splitlines(keepends=True) if b"managed automatically" not in line)
+    assert clean != before
 
     split.signal(number)
 
