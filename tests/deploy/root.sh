@@ -16,7 +16,8 @@ packages=(
 )
 [[ $suite != trixie ]] || packages+=(podman crun catatonit) # older versions of podman have no quadlets
 
-make_debian "$suite" "$root" "$directory/../archives-$suite" "$(IFS=, && echo "${packages[*]}")"
+make_debian "$suite" "$root" "$directory/../archives-$suite" "$(IFS=, && echo "${packages[*]}")" \
+  --dpkgopt='path-include=/usr/share/doc/wesher*'
 echo node1 >"$root/etc/hostname"
 printf '127.0.0.1 localhost node1\n::1 localhost\n' >"$root/etc/hosts"
 : >"$root/etc/fstab"

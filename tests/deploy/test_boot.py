@@ -133,7 +133,8 @@ def test_a_machine_joins_the_mesh_after_each_boot(
         plug_in(machine, lan, "port101")
         await_mesh(machine, member, "after a power cut")
         assert public_key(machine) != key
-        assert machine.run_ok("sh", "-c", "grep -c 'managed automatically' /etc/hosts").strip() == "3"
+        lines = machine.run_ok("grep", "^[^#].*managed automatically", "/etc/hosts").splitlines()
+        assert sorted(line.split()[1] for line in lines) == ["node1.mesh", member.name, f"{member.name}.mesh"]
         machine.run("systemctl", "stop", AGENT, HELPER)
         until(lambda: states(member)["node1"] == "left", 10, "what is switched off in order has left")
 
