@@ -67,7 +67,7 @@ openssl rand -hex 16 >/etc/machine-id
 ln -s /usr/bin/env /usr/local/bin/sudo
 cd /checkout
 mkdir /source
-tar -c --exclude=out --exclude=.env LICENSE pyproject.toml wesher privhelper dist | tar -x -C /source
+tar -c --exclude=out --exclude=.env LICENSE pyproject.toml wesher privhelper docs dist | tar -x -C /source
 """
 
 
