@@ -150,7 +150,7 @@ def test_with_the_guides_commands_nothing_bypasses_the_mesh_in_a_restart(
     show_key = "docker exec wesher-agent wesher key show"
     until(lambda: host.run(show_key), 30, "the node is up", 1)
     db1.write(KEY_FILE, host.run(show_key).encode())
-    db1.start("--user", USERS, "--cluster-key-file", KEY_FILE, "--join", host.address)
+    db1.start("--user", USERS, "--cluster-key-file", KEY_FILE, "--overlay-net", "10.70.0.0/16", "--join", host.address)
     until(lambda: "db1" in host.run("cat /etc/hosts"), 30, "db1 has a name")
     host.start(shlex.join(make_application(host.run("grep db1 /etc/hosts").split()[1])))
     witness.await_calls("app1")
