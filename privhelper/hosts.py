@@ -138,6 +138,8 @@ class HostsFile:
             self._cut_out_disabled(may_move_all=at_exit and not wanted_lines)
             self._add_lines(missing_lines & first_lines)
             self._add_lines(missing_lines - first_lines, after=first_lines)
+            if wanted_lines:
+                self._append(b"", sync=False)  # ends the last line, if an editor or a crash has left it open
         finally:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:

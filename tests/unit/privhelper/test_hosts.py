@@ -320,7 +320,7 @@ def test_an_operators_line_of_any_length_stays(length: int) -> None:
         assert content == path.read_bytes()
 
 
-def test_the_operators_last_line_gets_an_end_only_if_managed_lines_follow() -> None:
+def test_the_operators_last_line_gets_an_end_only_if_there_are_names() -> None:
     """Otherwise the file would change without a reason."""
     with hosts_file(b"127.0.0.1 localhost") as (path, file):
         file.write({})
@@ -620,6 +620,19 @@ def test_a_lock_of_another_process_is_an_error_after_a_limited_time(
         assert b"127.0.0.1 localhost\n" == path.read_bytes()
         other.close()
         file.write(dict([A]))
+
+
+@pytest.mark.parametrize(
+    "last_line", [b"192.0.2.1 printer", b"#0.0.0.2\tnod"], ids=["the operator's", "torn by kill -9"]
+)
+def test_an_open_last_line_is_ended_even_if_no_name_is_missing(last_line: bytes) -> None:
+    """Otherwise it would swallow what the operator appends, and every later write would need the lock."""
+    with hosts_file(LINES[0] + last_line) as (path, file), path.open("r+b") as other:
+        file.write(dict([A]))
+        assert path.read_bytes() == LINES[0] + last_line + b"\n"
+
+        fcntl.fcntl(other, fcntl.F_OFD_SETLK, FLOCK)
+        assert not file.write(dict([A]))
 
 
 def test_the_helper_waits_for_a_lock_that_is_released_soon(monkeypatch: pytest.MonkeyPatch) -> None:
