@@ -82,8 +82,11 @@ def test_the_helper_repairs_link_address_and_routes_after_changes_by_other_progr
     node, running, other = pair
     before = in_force(node)
     (address,) = overlay_addresses(node)
+    (route,) = overlay_routes(node)
+    assert not repaired(running)
 
-    node.run("ip", "route", "flush", "dev", INTERFACE)
+    # `ip route flush` repeats until no route is left, so it could also delete the one that the helper has restored.
+    node.run("ip", "route", "del", route, "dev", INTERFACE)
     until(lambda: repaired(running), 5, "the log says that something was wrong")
     assert repaired(running) == {"routes"}
     assert before == in_force(node)
