@@ -13,6 +13,7 @@ from tests.deploy.disks import KNOWN_NODE, NEEDS_NETWORK, add_network, move_to_l
 from tests.deploy.machine import Machine, MachineFactory, differences
 from tests.deploy.mesh import AGENT, connect, status
 from tests.deploy.releases import DEB, LATER, NOW, ROOT, RUN, Way, on_each_debian
+from tests.lab.owner import Owner
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -140,7 +141,8 @@ def test_an_image_with_the_service_enabled_starts_it_with_or_without_the_kernels
     fresh: Machine, reboot: Reboot, way: Way, machine_id: str
 ) -> None:
     add_network(fresh)
-    build_image(fresh, f"{way.installer} {way.locate()}; wesher set mtu=1300; systemctl enable wesher", machine_id)
+    settings = f"sandbox=available owner={Owner().option} allow=web1:22"
+    build_image(fresh, f"{way.installer} {way.locate()}; wesher set {settings}; systemctl enable wesher", machine_id)
     assert_smooth_start(reboot(fresh))
 
 

@@ -199,7 +199,11 @@ def _locate_reloaded(settings_path: str) -> str:
 
 
 def _get_namespace_prefix() -> str:
-    return f"net{os.stat('/proc/self/ns/net').st_ino}-"
+    try:
+        inode = os.stat("/proc/self/ns/net").st_ino
+    except FileNotFoundError:  # an image's chroot may have no /proc, and then no helper can run in it
+        inode = 0
+    return f"net{inode}-"
 
 
 def _remove_files_of_former_namespaces(directory: str) -> None:
