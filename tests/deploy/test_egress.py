@@ -65,10 +65,14 @@ def can_send(machine: Machine, user: str = "wesher", to: str = "udp/127.0.0.1/11
     return done.status == 0
 
 
+def has_old_nft(machine: Machine) -> bool:
+    return "v0.9" in machine.run_ok("nft", "--version")
+
+
 def await_table(machine: Machine) -> None:
     """With Debian 11's nft, the table has no owner, and is loaded again."""
     is_watched = "watching" in machine.run_ok("systemctl", "show", "--property=StatusText", "wesher-egress")
-    assert is_watched == ("v0.9" in machine.run_ok("nft", "--version"))
+    assert is_watched == has_old_nft(machine)
     if is_watched:
         until(lambda: not can_send(machine), 2, "the table is back")
     assert not can_send(machine)
@@ -92,7 +96,10 @@ def test_the_table_outlasts_reloads_and_restarts_and_follows_the_settings(machin
     machine.write("/etc/nftables.conf", "flush ruleset\n" + machine.run_ok("nft", "list", "ruleset"))
     machine.run_ok("nft", "flush", "ruleset")
     await_table(machine)
-    assert check(machine) == ""
+    if has_old_nft(machine):
+        assert expect_cause(Fault.GUARD_INTERRUPTED).is_start_of(check(machine))
+    else:
+        assert check(machine) == ""
 
     machine.run_ok("systemctl", "stop", "peer")
     new_port = "udp/127.0.0.1/7947"
