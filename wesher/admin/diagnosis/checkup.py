@@ -139,7 +139,6 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
     problems += _find_guest_problems(Instance(service.partition("@")[2]))
     for inspect in (
         find_diverted_subnets,
-        find_saved_access_rules,
         find_blocking_failure,
         find_gap_in_guard,
         find_lost_egress_table,
@@ -149,6 +148,9 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
         problems += map(str, inspect(interface))
 
     settings = daemon.settings.recall_all()
+    if not settings.get_text("allow"):
+        problems += map(str, find_saved_access_rules(interface))
+
     return _HostFacts(
         problems=problems,
         ingress=read_configured_ingress(settings),

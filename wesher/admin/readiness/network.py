@@ -356,9 +356,9 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
 
 def check_access_rules(start: PlannedStart) -> CheckOutput:
     """Check that the kernel can keep the rules of --allow, and that each of them names a known node or guest."""
-    for fault in find_saved_access_rules(start.pinned.interface):
-        yield warning(str(fault))
     if not start.pinned.allow:
+        for fault in find_saved_access_rules(start.pinned.interface):
+            yield warning(str(fault))
         return
 
     if has_capability(NET_ADMIN):

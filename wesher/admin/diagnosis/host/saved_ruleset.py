@@ -1,7 +1,8 @@
 """Find a copy of the table of --allow that `nft list ruleset` has saved, and that would stay once it is loaded.
 
 Such a copy is a table of its own (privhelper/access.py), and normally vanishes when nft exits. With nft 1.1 and Linux
-6.9 it has the flag `persist`, though, and then keeps dropping whatever was forbidden when it was saved.
+6.9 it has the flag `persist`, though, and then keeps dropping whatever was forbidden when it was saved. A node
+with access rules has a keeper that deletes the copy (launcher/firewall/keeper.py), so it only harms a node without any.
 """
 
 from __future__ import annotations
