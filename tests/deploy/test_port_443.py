@@ -63,6 +63,13 @@ def test_the_redirect_can_be_limited_to_one_address_and_turned_off(machine: Mach
     assert not is_served(machine, "192.168.77.9")
 
 
+def test_a_firewall_reload_keeps_the_redirect_at_the_running_port_after_an_edit(machine: Machine) -> None:
+    enable_redirect(machine)
+    machine.run_ok("sh", "-ec", "echo WESHER_CLUSTER_PORT=7947 >>/etc/default/wesher; systemctl reload wesher-443")
+    assert "redirect to :7946" in machine.run_ok("nft", "list", "table", "inet", "wesher_443")
+    assert is_served(machine)
+
+
 def listen_as_nobody(machine: Machine, address: str, port: int) -> None:
     server = f"import signal, socket; held = socket.create_server(('{address}', {port})); signal.pause()"
     machine.run_ok("systemd-run", "--uid=nobody", f"{ROOT}/current/bin/python", "-c", server)
@@ -75,7 +82,7 @@ def listen_as_nobody(machine: Machine, address: str, port: int) -> None:
         pytest.param("wesher leave; systemctl restart nftables", 7946, id="left"),
         pytest.param("wesher set bind-addr=192.168.77.9", 7946, id="one address"),
         pytest.param(
-            "echo WESHER_CLUSTER_PORT=7947 >>/etc/default/wesher; systemctl reload wesher-443", 7947, id="edited port"
+            "echo WESHER_CLUSTER_PORT=7947 >>/etc/default/wesher; systemctl restart wesher-443", 7947, id="edited port"
         ),
         pytest.param(
             "systemctl stop wesher; echo WESHER_ALLOW=no-owner >>/etc/default/wesher; ! systemctl start wesher",
