@@ -62,6 +62,11 @@ class Host:
         listed = self.machine.run_ok("systemctl", "list-units", "--state=active", "wesher*", "wg-quick*")
         return set(re.findall(r"\S+\.service", listed))
 
+    def list_tables(self) -> list[str]:
+        """Return the nftables tables, without the number of the socket that ends the name of an owned guard."""
+        listed = self.machine.run_ok("nft", "list", "tables")
+        return sorted(re.sub(r"(?m)\.\d+ $", "", listed).splitlines())
+
     def list_failures(self) -> list[str]:
         journal = self.machine.run_ok("journalctl", "--boot", "--output=cat")
         return re.findall(r"(?m)^(?:wesher|wg-quick)\S*: Failed (?:with|at|to run|to spawn).*", journal)
@@ -82,13 +87,14 @@ def host(factory: MachineFactory, machine: Machine) -> Iterator[Host]:
 def test_every_unit_starts_on_a_full_disk(host: Host, resource: str) -> None:
     host.use_every_feature()
     host.move_to_small_disk()
-    units, tables = host.list_active_units(), host.machine.run_ok("nft", "list", "tables")
+    units = host.list_active_units()
+    tables = host.list_tables()
     keep_disk_full(host.machine, resource)
     host.cut_power_and_boot()
 
     assert host.disk.is_full()
     assert (host.list_failures(), host.list_active_units()) == ([], units)
-    assert set(host.machine.run_ok("nft", "list", "tables").splitlines()) == set(tables.splitlines())
+    assert host.list_tables() == tables
     host.assert_fails_closed()
     complaint = expect_cause(Fault.STATE_NOT_WRITTEN)
     until(lambda: complaint.is_in(host.check()), 10, "the status names the full disk")
