@@ -5,6 +5,7 @@ The other member is hostile: its user sends packets through the tunnel that its 
 
 from __future__ import annotations
 
+import re
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple
 import pytest
 
 from tests.lab import Daemon, Lab, Node, pages, until
+from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
 from tests.lab.mesh import await_mesh, managed_names, public_key, start, start_mesh, status
@@ -28,6 +30,7 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the test mak
 
 OFFICE: Final = "172.20.7.0/24"
 ELSEWHERE: Final = "172.20.8.0/24"
+GENERATION: Final = r"_[0-9a-f]{8}\b"
 PHONE: Final = Guest(
     "phone",
     "",
@@ -174,6 +177,18 @@ def test_a_guest_reaches_what_its_reach_has_and_nothing_else(machines: Machines)
     assert connects(phone, own)
     assert machines.gateway.ping("172.20.7.200")
     assert [name for name, address in forbidden.items() if phone.ping(address)] == []
+
+
+def test_no_packet_is_lost_or_let_through_while_the_table_is_replaced(machines: Machines) -> None:
+    """The kernel fills a new set of networks only after it has activated the rules that use it."""
+    phone = machines.phone.inside.pid
+    with (
+        stream_datagrams(phone, machines.desk.inside.pid, "172.20.7.50", [7777], interval_s=0.0002) as permitted,
+        stream_datagrams(phone, machines.camera.inside.pid, "172.20.8.50", [7777], interval_s=0.0002) as forbidden,
+    ):
+        for _ in range(20):
+            machines.gateway.wesher("gateway")
+    assert (permitted.arrived, forbidden.arrived) == ({7777: permitted.sent}, {})
 
 
 def test_a_guest_reaches_members_and_no_other_machines_in_the_overlay_net(machines: Machines) -> None:
@@ -338,8 +353,8 @@ def is_forwarding(gateway: Node) -> bool:
 
 
 def list_rules(gateway: Node) -> str:
-    """Return all rules of the machine."""
-    return gateway.run("nft", "list", "ruleset").stdout
+    """Return all rules of the machine, without the suffix that changes each time that the gateway loads its table."""
+    return re.sub(GENERATION, "", gateway.run("nft", "list", "ruleset").stdout)
 
 
 def test_everything_is_as_before_when_no_network_is_left(router: Router) -> None:
@@ -550,12 +565,22 @@ def test_the_watcher_restores_forwarding_for_members_and_guests_and_keeps_strang
 
     def read_table() -> list[str]:
         """The rest of the ruleset is the backstop, whose counters change."""
-        return sorted(gateway.run("nft", "list", "table", "ip", "wesher", check=False).stdout.replace(",", "").split())
+        listing = gateway.run("nft", "list", "table", "ip", "wesher", check=False).stdout
+        return sorted(re.sub(GENERATION, "", listing).replace(",", "").split())
 
     rules = read_table()
     assert OFFICE in rules
-    for event in ("nft flush ruleset", "nft flush chain ip wesher crossing", "sysctl -w net.ipv4.ip_forward=0"):
-        gateway.run(*event.split())
+    for event in (
+        "nft flush ruleset",
+        "nft flush chain ip wesher crossing",
+        "nft 'chain ip wesher crossing { policy drop; }'",
+        "nft 'table ip wesher { flags dormant; }'",
+        "nft 'delete chain ip wesher crossing; chain ip wesher crossing { type filter hook input priority 5; }'",
+        "nft 'table ip wesher { chain x { }; map m { type mark : verdict; elements = { 1 : jump x }; }; }'",
+        "nft list table ip wesher >/run/saved; nft -f /run/saved",
+        "sysctl -w net.ipv4.ip_forward=0",
+    ):
+        gateway.run("sh", "-ec", event)
         until(lambda: read_table() == rules, 10, f"rules after {event}")
         until(lambda: member.ping("172.20.7.50") and phone.ping("172.20.7.50"), 10, f"forwarding after {event}")
     assert not desk.ping("10.1.2.3")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from ipaddress import ip_network
@@ -96,6 +97,39 @@ def test_a_change_among_more_than_the_watcher_can_hear_is_not_lost(gateway: Node
     gateway.inside.nft(f"{FOREIGN_TABLES}{many}add rule ip filter FORWARD drop\ndelete table ip wesher")
     until(lambda: read_verdict(gateway) is Fault.GATEWAY_BLOCKED, 10, "the new rule is noticed")
     until(lambda: "wesher" in gateway.run("nft", "list", "tables").stdout, 10, "its own table is back")
+
+
+def read_generations(gateway: Node) -> tuple[set[str], set[str]]:
+    """Return the suffixes of the chains in wesher's table, and of those that are in force."""
+    listing = gateway.run("nft", "list", "table", "ip", "wesher").stdout
+    return set(re.findall(r"chain [a-z]+_(\w+)", listing)), set(re.findall(r"goto [a-z]+_(\w+)", listing))
+
+
+def follow_first_load_with(gateway: Node, command: str) -> None:
+    """Have the shell `command` run once, between the two transactions that load the table."""
+    replace_nft(gateway, f'[ "$1" = -f ] && mkdir /run/followed && /usr/sbin/nft -f - && exec {command}')
+
+
+def test_a_firewall_reload_in_the_middle_of_a_load_does_no_harm(gateway: Node) -> None:
+    gateway.wesher("gateway", "--routes", OFFICE)
+    follow_first_load_with(gateway, "/usr/sbin/nft flush ruleset")
+    gateway.wesher("gateway", "--routes", OFFICE)
+    gateway.run("test", "-d", "/run/followed")
+    present, in_force = read_generations(gateway)
+    assert (len(present), in_force) == (1, present)
+
+
+def test_a_load_that_is_killed_keeps_the_old_rules_and_the_next_one_cleans_up(gateway: Node) -> None:
+    gateway.wesher("gateway", "--routes", OFFICE)
+    _, old = read_generations(gateway)
+    follow_first_load_with(gateway, "kill -9 $PPID")
+    assert gateway.start("gateway", "--routes", OFFICE).wait(20) != 0
+    present, in_force = read_generations(gateway)
+    assert (len(present), in_force) == (2, old)
+
+    gateway.wesher("gateway", "--routes", OFFICE)
+    present, in_force = read_generations(gateway)
+    assert (len(present), in_force) == (1, present)
 
 
 def test_a_listing_that_never_ends_stops_neither_a_single_run_nor_the_watcher(gateway: Node) -> None:

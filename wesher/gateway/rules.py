@@ -1,4 +1,4 @@
-"""The rules for packets that this node forwards, as the text of one table for nft(8).
+"""The rules for packets that this node forwards, as the text of one table for nft(8). tables.py loads it.
 
     chain      what it does
     arriving   Drops what other nodes and guests send, unless it is for this host, for one of its subnets, or for
@@ -43,6 +43,10 @@ from wesher.common.policy.policy import Policy
 from wesher.gateway.guests import Guest
 
 TABLE: Final = "wesher"
+
+_GENERATION: Final = "<the generation>"
+"""Stands for the suffix of every chain's and set's name until `Table.format` replaces it. Because of the space, no
+interface can have this in its name."""
 
 FILTERED_MARK: Final = 0x1000
 """The bit of a packet's mark that says it has passed `arriving`. Kubernetes, Podman and Tailscale use higher ones."""
@@ -93,6 +97,10 @@ below 61000. NFS servers insist on a privileged source port, so that is kept tow
 ports of mountd. No client connects from those, so there is no connection to take over.
 
 TCP and UDP have a rule each, because Linux 7 rejects what nft 1.0.6 generates for `meta l4proto . th sport`."""
+
+_DSTNAT: Final = -100
+_SRCNAT: Final = 100
+"""The priorities at which NAT usually happens."""
 
 _IS_SYN: Final = "tcp flags & (syn | rst) == syn"
 
@@ -162,12 +170,31 @@ class Forwarding:
         return {GUESTS_INTERFACE, *(overlay.interface for overlay in self.overlays)}
 
 
+class Hook(NamedTuple):
+    """Where a base chain sees packets, in nft's words."""
+
+    type: str
+    name: str
+    priority: int
+
+
 class _Chain(NamedTuple):
-    """A chain of the table. One without a `type`, which includes the hook and the priority, is only jumped to."""
+    """A chain of the table. One without a `hook` is only jumped to."""
 
     name: str
     rules: Iterable[str]
-    type: str = ""
+    hook: Hook | None = None
+
+
+class Table(NamedTuple):
+    """The table's sets and chains as `text`, in which no chain has a hook, and the `hooks` by the chains' names."""
+
+    text: str
+    hooks: Mapping[str, Hook]
+
+    def format(self, suffix: str) -> str:
+        """Return the commands that add the sets and chains, with this suffix at the end of each name."""
+        return self.text.replace(_GENERATION, suffix)
 
 
 def build_table(
@@ -177,8 +204,8 @@ def build_table(
     exits: Mapping[Network, Collection[str]],
     own_addresses: Collection[Address] = (),
     translated: Mapping[Address, Address] | None = None,
-) -> str:
-    """Return the commands that replace the table for this IP version.
+) -> Table:
+    """Return the table for this IP version.
 
     closed_interfaces   packets that arrive on these are only forwarded if they are replies, or for a published port
     exits               the interfaces through which this host reaches each subnet
@@ -199,12 +226,13 @@ def build_table(
     chains = [
         *_list_jump_targets(family, forwarding),
         # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
-        _Chain("arriving", arriving, "filter hook prerouting priority dstnat - 10"),
-        _Chain("crossing", crossing, "filter hook forward priority filter"),
-        _Chain("leaving", leaving, "nat hook postrouting priority srcnat"),
+        _Chain("arriving", arriving, Hook("filter", "prerouting", _DSTNAT - 10)),
+        _Chain("crossing", crossing, Hook("filter", "forward", 0)),
+        _Chain("leaving", leaving, Hook("nat", "postrouting", _SRCNAT)),
         *_list_optional_chains(family, forwarding, translated),
     ]
-    return build_table_removal(version) + _format_table(family, chains, _list_shared_sets(family, forwarding))
+    hooks = {chain.name: chain.hook for chain in chains if chain.hook}
+    return Table(_format_table(family, chains, _list_shared_sets(family, forwarding)), hooks)
 
 
 def build_table_removal(version: int) -> str:
@@ -249,7 +277,7 @@ def _list_optional_chains(
     if queries:
         # This comes before Docker's rules, in case a container has port 53.
         naming = [f"{queries} redirect to :{NAMES_PORT}"]
-        yield _Chain("naming", naming, "nat hook prerouting priority dstnat - 5")
+        yield _Chain("naming", naming, Hook("nat", "prerouting", _DSTNAT - 5))
 
     if translated:
         # `arriving` has already overwritten the destination with `inner`. This DNAT to the same address makes the
@@ -257,18 +285,18 @@ def _list_optional_chains(
         returning = [
             f"ct original ip daddr {outer} ip daddr {inner} dnat to {inner}" for outer, inner in translated.items()
         ]
-        yield _Chain("returning", returning, "nat hook prerouting priority dstnat + 50")
+        yield _Chain("returning", returning, Hook("nat", "prerouting", _DSTNAT + 50))
 
     file_guests = [guest for guest in forwarding.guests if guest.is_from_file]
     if file_guests:
         # Translate each address to itself, because only the first SNAT counts. After a mere `accept`, a later chain
         # could still masquerade the packet.
         keeping = [f"{_match_guests(file_guests)} oifname {_format_tunnels(forwarding.overlays)} snat to ip saddr"]
-        yield _Chain("keeping", keeping, "nat hook postrouting priority srcnat - 10")
+        yield _Chain("keeping", keeping, Hook("nat", "postrouting", _SRCNAT - 10))
 
     if forwarding.guests_mesh and forwarding.guests_net:
         vouching = _list_vouching_rules(forwarding, file_guests)
-        yield _Chain("vouching", vouching, "filter hook postrouting priority srcnat + 100")
+        yield _Chain("vouching", vouching, Hook("filter", "postrouting", _SRCNAT + 100))
 
     access_chains = _name_access_chains(forwarding)
     for name, access_rules in access_chains.items():
@@ -278,7 +306,7 @@ def _list_optional_chains(
     if access_chains or _has_exit_filter(forwarding):
         # This comes after a container's answer has been given the published port again.
         answering = _list_answering_rules(family, forwarding)
-        yield _Chain("answering", answering, "filter hook postrouting priority srcnat + 100")
+        yield _Chain("answering", answering, Hook("filter", "postrouting", _SRCNAT + 100))
 
 
 def _list_answering_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
@@ -295,20 +323,23 @@ def _list_answering_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
         to_guests = f"ip daddr {_format_addresses(exit_guests)} fib saddr type unicast"
         if _has_exit_filter(forwarding):
             through_exit = _match_public(forwarding, _list_exit_exceptions(forwarding), side="saddr")
-            yield f"ip saddr {_format_filtered_addresses(forwarding)} {to_guests} {through_exit} jump public_answers"
+            from_filtered = f"ip saddr {_format_filtered_addresses(forwarding)}"
+            yield f"{from_filtered} {to_guests} {through_exit} {_jump('public_answers')}"
         yield f"{to_guests} {_match_public(forwarding, _list_subnets(forwarding.overlays), side='saddr')} accept"
 
     for chain in _name_access_chains(forwarding):
-        yield f"jump {chain}_answers"
+        yield _jump(f"{chain}_answers")
+
+
+def _jump(chain: str) -> str:
+    return f"jump {chain}{_GENERATION}"
 
 
 def _format_table(family: str, chains: Iterable[_Chain], sets: Iterable[str]) -> str:
     """Return the table with these chains and definitions of sets in nft's syntax."""
     lines = [f"table {family} {TABLE} {{", *(f"  {definition}" for definition in sets)]
     for chain in chains:
-        lines.append(f"  chain {chain.name} {{")
-        if chain.type:
-            lines.append(f"    type {chain.type}")
+        lines.append(f"  chain {chain.name}{_GENERATION} {{")
         for rule in chain.rules:
             lines.append(f"    {rule}")
         lines.append("  }")
@@ -430,11 +461,11 @@ def _list_guest_rules(
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
     if _has_exit_filter(forwarding):
-        yield f"ip daddr {_format_filtered_addresses(forwarding)} {_match_exit(forwarding)} jump public"
+        yield f"ip daddr {_format_filtered_addresses(forwarding)} {_match_exit(forwarding)} {_jump('public')}"
     if has_exit:
         yield f"{_match_exit(forwarding)} accept"
     for chain in _name_access_chains(forwarding):
-        yield f"iifname {_quote(GUESTS_INTERFACE)} fib daddr oifname != {tunnels} jump {chain}"
+        yield f"iifname {_quote(GUESTS_INTERFACE)} fib daddr oifname != {tunnels} {_jump(chain)}"
     if has_exit:
         yield from _list_web_rules(forwarding, translated)
 
@@ -564,7 +595,7 @@ def _list_shared_sets(family: str, forwarding: Forwarding) -> Iterator[str]:
 
 
 def _name_shared_set(grant: Grant) -> str:
-    return f"guests_{sha256('+'.join(grant.names).encode()).hexdigest()}"
+    return f"guests_{sha256('+'.join(grant.names).encode()).hexdigest()}{_GENERATION}"
 
 
 def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:
@@ -573,7 +604,7 @@ def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:
         link = _quote(GUESTS_INTERFACE)
         to_server = f"{family} daddr {forwarding.guests_address} meta l4proto {{ tcp, udp }} th dport"
         yield f'iifname != {{ "lo", {link} }} {to_server} {NAMES_PORT} drop'
-        yield f"iifname {link} {to_server} {{ 53, {NAMES_PORT} }} jump queries"
+        yield f"iifname {link} {to_server} {{ 53, {NAMES_PORT} }} {_jump('queries')}"
 
 
 def _match_queries(family: str, forwarding: Forwarding) -> str:
@@ -683,8 +714,6 @@ def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], co
 
     A `condition` limits the rule to the packets that match it.
     """
-    # List the allowed pairs of guest and network, not the forbidden ones. Linux 6.1 activates a new table a moment
-    # before it fills this kind of set. While the set is empty, the rule drops too much rather than too little.
     allowed_pairs = []
     for address, networks in reach.items():
         for network in _merge(networks):

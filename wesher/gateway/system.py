@@ -1,4 +1,4 @@
-"""Turn the kernel's forwarding on and off, and load wesher's nftables table.
+"""Turn the kernel's forwarding on and off, in step with wesher's nftables table.
 
 If forwarding is off, nothing on this host has needed it yet, and simply turning it on would let every neighbour use the
 host as a router. So we *close* the interfaces that exist at that moment: the table drops packets that other hosts ask
@@ -20,13 +20,12 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.guests import GUESTS_INTERFACE
-from wesher.common.host.programs import run_program
 from wesher.common.ipc.verdicts import GATEWAY_DIR
-from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
-from wesher.gateway.rules import TABLE, Forwarding, build_expiry_test, build_table, build_table_removal, get_family
+from wesher.gateway.rules import Forwarding, Table, build_expiry_test, build_table, get_family
+from wesher.gateway.tables import Tables, run_nft
 
 VERSIONS: Final = (4, 6)
 
@@ -36,53 +35,11 @@ _RANCHER: Final = "/etc/rancher"
 """Exists on k3s and RKE2 nodes. Other Kubernetes distributions have their users turn forwarding on themselves."""
 
 
-class _LoadedTable(NamedTuple):
-    """The commands that have loaded a table, and how nft listed the result."""
-
-    commands: str
-    listing: str
-
-
 class _Record(NamedTuple):
     """What the file in /run says about the last run, for one IP version."""
 
     has_table: bool  # a table has been loaded since boot, and wesher hasn't removed it
     closed_interfaces: set[str]
-
-
-class Tables:
-    """Loads wesher's tables, and can restore them. Methods raise UserError if nft fails."""
-
-    def __init__(self) -> None:
-        self._loaded: dict[int, _LoadedTable] = {}  # by IP version
-
-    def load(self, version: int, commands: str) -> None:
-        """Apply `commands`, unless they are the same as last time."""
-        if version not in self._loaded or commands != self._loaded[version].commands:
-            self._apply(version, commands)
-
-    def remove(self, version: int) -> None:
-        run_nft("-f", "-", commands=build_table_removal(version))
-        self._loaded.pop(version, None)
-
-    def restore(self) -> None:
-        """Load each table again that has been tampered with, and warn about it."""
-        for version, table in self._loaded.items():
-            if not table.listing or table.listing != _list_table(version):
-                messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
-                self._apply(version, table.commands)
-
-    def _apply(self, version: int, commands: str) -> None:
-        run_nft("-f", "-", commands=commands)
-        self._loaded[version] = _LoadedTable(commands, _list_table(version))
-
-
-def _list_table(version: int) -> str:
-    """Return nft's listing of wesher's table, or "" if it is gone."""
-    try:
-        return run_nft("list", "table", get_family(version), TABLE)
-    except UserError:
-        return ""
 
 
 def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
@@ -158,8 +115,8 @@ def _choose_interfaces_to_close(version: int, already_closed: set[str], *, is_fo
     return set()  # the host forwards already, and may rely on that
 
 
-def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed_interfaces: set[str]) -> str:
-    """Return the commands that load the table, with the addresses that this host has now."""
+def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed_interfaces: set[str]) -> Table:
+    """Return the table, with the addresses that this host has now."""
     exit_interfaces = {}
     for subnet, links in exits.items():
         exit_interfaces[subnet] = {link.interface for link in links}
@@ -249,20 +206,6 @@ def can_expire_guests() -> bool:
     except UserError:
         return False
     return True
-
-
-def run_nft(*arguments: str, commands: str = "") -> str:
-    """Run nft(8), and return its output. With the arguments `-f -`, it applies `commands` atomically. Raises
-    UserError if nft is missing or fails."""
-    try:
-        done = run_program("nft", *arguments, given=commands)
-    except FileNotFoundError:
-        raise UserError("nft is not installed, but forwarding needs it; install the nftables package") from None
-    if done.returncode != 0:
-        errors = done.stderr.splitlines()
-        reason = errors[0] if errors else f"exit status {done.returncode}"
-        raise UserError(f"nft cannot load the forwarding rules: {reason}")
-    return done.stdout
 
 
 def _set_forwarding(version: int, value: int) -> None:

@@ -23,7 +23,8 @@ from wesher.gateway.health import judge, list_subnets, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.roster import ROSTER_FILE, write_roster
 from wesher.gateway.rules import Forwarding
-from wesher.gateway.system import Tables, apply_forwarding, has_tables
+from wesher.gateway.system import apply_forwarding, has_tables
+from wesher.gateway.tables import Tables
 
 
 class Outcome(NamedTuple):

@@ -37,7 +37,8 @@ from wesher.gateway.foreign_tables import NFTABLES, ListingError, read_legacy_ta
 from wesher.gateway.health import judge, list_flows, read_plan_exits
 from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.settings import adopt_running_rules
-from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding, read_closed_interfaces
+from wesher.gateway.system import VERSIONS, apply_forwarding, is_forwarding, read_closed_interfaces
+from wesher.gateway.tables import Tables
 from wesher.gateway.upkeep import recording_verdicts
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 
 from wesher.gateway.guests import Guest
-from wesher.gateway.rules import Forwarding, Overlay, build_table
+from wesher.gateway.rules import Forwarding, Hook, Overlay, build_table
 
 OVERLAY = IPv4Network("10.0.0.0/8")
 OFFICE, CLUSTER = IPv4Network("192.168.7.0/24"), IPv4Network("10.42.0.0/16")
@@ -21,13 +21,10 @@ def test_the_table_of_a_gateway_with_two_meshes_and_two_guests() -> None:
         4, Forwarding(overlays, [phone, tablet], 51821), {"eth0", "lab", "wlan*"}, {OFFICE: ["eth0"], CLUSTER: []}
     )
     assert (
-        table
+        table.format("_v1")
         == """\
-table ip wesher
-delete table ip wesher
 table ip wesher {
-  chain arriving {
-    type filter hook prerouting priority dstnat - 10
+  chain arriving_v1 {
     iifname "wesher-guests" meta mark set meta mark | 0x1000
     ct direction reply ct original ip saddr { 172.31.87.2, 172.31.87.3 } meta mark set meta mark | 0x1000
     iifname "wesher-guests" udp dport 51821 fib daddr type local drop
@@ -48,8 +45,7 @@ ip saddr . ip daddr != \
 { 172.31.87.2 . 10.42.0.0/16, 172.31.87.2 . 192.168.7.0/24, \
 172.31.87.3 . 10.42.0.0/16, 172.31.87.3 . 192.168.7.0/24 } drop
   }
-  chain crossing {
-    type filter hook forward priority filter
+  chain crossing_v1 {
     tcp flags & (syn | rst) == syn iifname { "lab", "wesher-guests", "wgoverlay" } tcp option maxseg size set rt mtu
     tcp flags & (syn | rst) == syn oifname { "lab", "wesher-guests", "wgoverlay" } tcp option maxseg size set rt mtu
     ct direction reply accept
@@ -60,8 +56,7 @@ oifname != { "eth0", "lab", "wesher-guests", "wgoverlay" } drop
 oifname != { "lab", "wesher-guests", "wgoverlay" } drop
     iifname { "eth0", "wlan\\*" } drop
   }
-  chain leaving {
-    type nat hook postrouting priority srcnat
+  chain leaving_v1 {
     iifname "wgoverlay" tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } \
 ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade
     iifname "wesher-guests" tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } masquerade
@@ -77,15 +72,20 @@ ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
 }
 """
     )
+    assert table.hooks == {
+        "arriving": Hook("filter", "prerouting", -110),
+        "crossing": Hook("filter", "forward", 0),
+        "leaving": Hook("nat", "postrouting", 100),
+    }
 
 
 def test_each_ip_version_has_its_own_networks_and_guests() -> None:
     """Members send no IPv6 packets to an IPv4 network. Without a network of a version, there is nothing to forward."""
     laptop = Guest("laptop", "", IPv6Address("fd00::2"), (IPv6Network("fd00:1::/64"),))
     forwarding = Forwarding([Overlay("wgoverlay", IPv6Network("fd00:1::/64"), [OFFICE, ip_network("fd00:7::/64")])])
-    assert "192.168.7.0/24" not in (table := build_table(6, forwarding, (), {ip_network("fd00:7::/64"): []}))
+    assert "192.168.7.0/24" not in (table := build_table(6, forwarding, (), {ip_network("fd00:7::/64"): []}).text)
     assert "ct original ip6 daddr { fd00:7::/64 } masquerade" in table
     assert not forwarding.select(4).is_empty()
     assert Forwarding([Overlay("wgoverlay", OVERLAY)]).is_empty()
     assert Forwarding([], [laptop]).select(4).is_empty()
-    assert "fd00::2 . fd00:1::/64" in build_table(6, Forwarding([], [laptop]), (), {})
+    assert "fd00::2 . fd00:1::/64" in build_table(6, Forwarding([], [laptop]), (), {}).text

@@ -35,11 +35,10 @@ _GETCHAIN, _DELCHAIN, _GETRULE = 0xA04, 0xA05, 0xA07
 _NEWSET, _GETSET, _DELSET, _NEWSETELEM = 0xA09, 0xA0A, 0xA0B, 0xA0C
 _GETSETELEM = 0xA0D
 _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
-_NFPROTO_BRIDGE: Final = b"\7"  # its first byte
 
 # Attributes of messages
 _TABLE_NAME, _TABLE_FLAGS = 1, 2  # chains, rules and sets name their table by the same attribute
-_CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 3, 4, 7
+_CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 3, 4, 5, 7
 _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
 _SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
@@ -93,6 +92,15 @@ _TYPE_BITS: Final = 6  # of each part in the type of a concatenation
 _SOURCE: Final = {4: (12, 4), 6: (8, 16)}
 _DESTINATION: Final = {4: (16, 4), 6: (24, 16)}
 SOURCE_PORT, DESTINATION_PORT, UDP_LENGTH, TCP_FLAGS, ICMP_TYPE = (0, 2), (2, 2), (4, 2), (13, 1), (0, 1)
+
+
+class Family(IntEnum):
+    """A table's family, which is the first byte of every message about it."""
+
+    INET = 1
+    IP = 2
+    BRIDGE = 7
+    IP6 = 10
 
 
 class TableFlag(IntFlag):
@@ -162,27 +170,26 @@ def open_netfilter() -> closing[Netlink]:
     return closing(Netlink(connect(NETLINK_NETFILTER)))
 
 
-def read_set_names(table: str) -> set[str]:
+def read_set_names(table: str, family: Family = Family.INET) -> set[str]:
     """Return the names of a table's sets, or none if it doesn't exist. Raises OSError if the kernel refuses."""
-    return _read_names(table, _GETSET, _SET_NAME)
+    return _read_names(table, family, _GETSET, _SET_NAME)
 
 
 def read_chain_names(table: str) -> set[str]:
     """Like `read_set_names`, for its chains."""
-    return _read_names(table, _GETCHAIN, _CHAIN_NAME)
+    return _read_names(table, Family.INET, _GETCHAIN, _CHAIN_NAME)
 
 
-def _read_names(table: str, kind: int, name_attribute: int) -> set[str]:
+def _read_names(table: str, family: Family, kind: int, name_attribute: int) -> set[str]:
+    request = _set_family(encode_table(table), family)
     with open_netfilter() as netfilter:
-        return {_decode_text(fields[name_attribute]) for fields in _dump(netfilter, kind, encode_table(table), table)}
+        return {_decode_text(fields[name_attribute]) for fields in _dump(netfilter, kind, request, table)}
 
 
-def read_chains(table: str, *, is_bridge: bool = False) -> list[Chain]:
+def read_chains(table: str, family: Family = Family.INET) -> list[Chain]:
     """Return a table's chains with their rules, from which `replace_table` can make a copy of it unless it has sets.
     Return none if it doesn't exist. Raises OSError if the kernel refuses."""
-    request = encode_table(table)
-    if is_bridge:
-        request = _NFPROTO_BRIDGE + request[1:]
+    request = _set_family(encode_table(table), family)
     with open_netfilter() as netfilter:
         listed_chains = _dump(netfilter, _GETCHAIN, request, table)
         listed_rules = _dump(netfilter, _GETRULE, request, table)
@@ -328,9 +335,13 @@ def add_twins(chains: Sequence[Chain]) -> list[Chain]:
     return [*twins, *chains]
 
 
-def move_to_bridge_family(changes: Iterable[Change]) -> list[Change]:
-    """Return the same changes for a table of the family `bridge`. Otherwise all tables are of the family `inet`."""
-    return [change._replace(body=_NFPROTO_BRIDGE + change.body[1:]) for change in changes]
+def move_to_family(family: Family, changes: Iterable[Change]) -> list[Change]:
+    """Return the same changes for a table of this family. Otherwise all tables are of the family `inet`."""
+    return [change._replace(body=_set_family(change.body, family)) for change in changes]
+
+
+def _set_family(body: bytes, family: Family) -> bytes:
+    return bytes([family]) + body[1:]
 
 
 def add_table(table: str, flags: TableFlag) -> Change:
@@ -346,7 +357,7 @@ def add_chain(table: str, chain: str, hook: Hook | None = None, priority: int = 
     body = encode_table(table) + encode_text(_CHAIN_NAME, chain)
     if hook is not None:
         body += nested(_CHAIN_HOOK, _number(_HOOK_HOOKNUM, hook), _number(_HOOK_PRIORITY, priority))
-        body += encode_text(_CHAIN_TYPE, kind)
+        body += encode_text(_CHAIN_TYPE, kind) + _number(_CHAIN_POLICY, _ACCEPT)
     return Change(_NEWCHAIN, body, CREATE)
 
 

@@ -38,4 +38,4 @@ def delete_copy(table: str) -> None:
         if nft.has_table(table):  # asking is much faster than a failed change
             with nft.open_netfilter() as netfilter:
                 commit(netfilter, [nft.delete_table(table)])
-                commit(netfilter, nft.move_to_bridge_family([nft.delete_table(table)]))
+                commit(netfilter, nft.move_to_family(nft.Family.BRIDGE, [nft.delete_table(table)]))

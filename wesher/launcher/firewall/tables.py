@@ -123,9 +123,9 @@ def restore_lasting_copy(interface: str, owned_table: str) -> bool:
         return False
 
     changes = list(nft.replace_table(table, TableFlag(0), nft.read_chains(owned_table)))
-    bridge_chains = nft.read_chains(owned_table, is_bridge=True)
+    bridge_chains = nft.read_chains(owned_table, nft.Family.BRIDGE)
     if bridge_chains:
-        changes += nft.move_to_bridge_family(nft.replace_table(table, TableFlag(0), bridge_chains))
+        changes += nft.move_to_family(nft.Family.BRIDGE, nft.replace_table(table, TableFlag(0), bridge_chains))
     with nft.open_netfilter() as netfilter:
         commit(netfilter, changes)
     return True
@@ -157,7 +157,7 @@ def _list_changes(
 
     if has_bridge_table:
         bridge_chains = guard_rules.list_bridge_chains(guard, own_addresses)
-        yield from nft.move_to_bridge_family(nft.replace_table(table, flags, bridge_chains))
+        yield from nft.move_to_family(nft.Family.BRIDGE, nft.replace_table(table, flags, bridge_chains))
 
 
 def _start_keeper(

@@ -1,0 +1,130 @@
+"""Load the gateway's nftables table (rules.py), so that every packet is judged by either the old rules or the new ones.
+
+One transaction can't do that. The kernel fills a new set of networks or ranges only after it has activated the rules
+that use it (`nft_set_commit_update` in net/netfilter/nf_tables_api.c), and meanwhile the set seems empty. So it takes
+two:
+
+1. Add the new *generation* of chains and sets next to the old one, with a random suffix on their names. No packet
+   passes them yet.
+2. Point each base chain, such as `arriving`, at its new rules, and delete everything else.
+
+If the process is killed in between, the old rules stay in force, and the next load removes what is left.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from privhelper.access import commit
+from privhelper.netlink import Change
+from wesher.common.host import nftables as nft
+from wesher.common.host.programs import run_program
+from wesher.common.output import messages
+from wesher.common.output.messages import UserError
+from wesher.gateway.rules import TABLE, Hook, Table, build_table_removal, get_family
+
+_ATTEMPTS: Final = 3  # a firewall reload between the two transactions makes the second one fail
+
+
+class _LoadedTable(NamedTuple):
+    """A table that has been loaded, and how nft listed the result."""
+
+    table: Table
+    listing: str
+
+
+class Tables:
+    """Loads wesher's tables, and can restore them. Methods raise UserError if nft fails or the kernel refuses."""
+
+    def __init__(self) -> None:
+        self._loaded: dict[int, _LoadedTable] = {}  # by IP version
+
+    def load(self, version: int, table: Table) -> None:
+        """Load the `table`, unless it is the same as last time."""
+        if version not in self._loaded or table != self._loaded[version].table:
+            self._replace(version, table)
+
+    def remove(self, version: int) -> None:
+        run_nft("-f", "-", commands=build_table_removal(version))
+        self._loaded.pop(version, None)
+
+    def restore(self) -> None:
+        """Load each table again that has been tampered with, and warn about it."""
+        for version, loaded in self._loaded.items():
+            if not loaded.listing or loaded.listing != _list_table(version):
+                messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
+                self._replace(version, loaded.table)
+
+    def _replace(self, version: int, table: Table) -> None:
+        for _ in range(_ATTEMPTS):
+            try:
+                _replace_rules(version, table)
+            except OSError as error:
+                reason = error.strerror
+            else:
+                self._loaded[version] = _LoadedTable(table, _list_table(version))
+                return
+        raise UserError(f"the kernel refuses the forwarding rules: {reason}")
+
+
+def _replace_rules(version: int, table: Table) -> None:
+    """Carry out both transactions. Raises UserError if nft fails, and OSError if the kernel refuses."""
+    family = nft.Family.IP if version == 4 else nft.Family.IP6
+
+    # A chain or set that is written inside a rule has a name such as `__set0`, and goes with its rule.
+    old_chains = [chain for chain in nft.read_chains(TABLE, family) if not chain.name.startswith("__")]
+    old_sets = [name for name in nft.read_set_names(TABLE, family) if not name.startswith("__")]
+
+    suffix = f"_{os.urandom(4).hex()}"
+    run_nft("-f", "-", commands=table.format(suffix))
+
+    switch = _list_switch(table.hooks, suffix, old_chains, old_sets)
+    with nft.open_netfilter() as netfilter:
+        commit(netfilter, nft.move_to_family(family, switch))
+
+
+def _list_switch(
+    hooks: Mapping[str, Hook], suffix: str, old_chains: Sequence[nft.Chain], old_sets: Sequence[str]
+) -> Iterator[Change]:
+    """Yield the changes that put the generation with this `suffix` in force, and delete all older chains and sets."""
+    base_chains = []
+    for name, hook in hooks.items():
+        base_chains.append(nft.Chain(name, (), nft.Hook[hook.name.upper()], hook.priority, hook.type))
+
+    for chain in old_chains:
+        yield nft.flush_chain(TABLE, chain.name)
+    for name in old_sets:
+        yield nft.delete_set(TABLE, name)
+    for chain in old_chains:
+        # A base chain stays. A packet could otherwise pass its successor before the commit, and itself after it.
+        if chain._replace(rules=()) not in base_chains:
+            yield nft.delete_chain(TABLE, chain.name)
+
+    for chain in base_chains:
+        yield nft.add_chain(TABLE, chain.name, chain.hook, chain.priority, chain.type)
+        yield nft.flush_chain(TABLE, chain.name)  # a saved ruleset may have brought it back in the meantime
+        yield nft.add_rule(TABLE, chain.name, nft.go_to(chain.name + suffix))
+
+
+def _list_table(version: int) -> str:
+    """Return nft's listing of wesher's table, or "" if it is gone."""
+    try:
+        return run_nft("list", "table", get_family(version), TABLE)
+    except UserError:
+        return ""
+
+
+def run_nft(*arguments: str, commands: str = "") -> str:
+    """Run nft(8), and return its output. With the arguments `-f -`, it applies `commands` atomically. Raises
+    UserError if nft is missing or fails."""
+    try:
+        done = run_program("nft", *arguments, given=commands)
+    except FileNotFoundError:
+        raise UserError("nft is not installed, but forwarding needs it; install the nftables package") from None
+    if done.returncode != 0:
+        errors = done.stderr.splitlines()
+        reason = errors[0] if errors else f"exit status {done.returncode}"
+        raise UserError(f"nft cannot load the forwarding rules: {reason}")
+    return done.stdout
