@@ -234,7 +234,8 @@ def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) ->
     since = begin(team)
     assert verdicts() == [True, False, False]
     answer = ask(team, "--to old1", since)
-    assert (summarize(answer), answer["gaps"]) == ({("web1", 5432, True, 1), ("hub1", 5432, False, 1)}, [])
+    assert summarize(answer) == {("web1", 5432, True, 1), ("hub1", 5432, False, 1)}
+    assert list_gaps(answer) == {("old1", "unrouted")}, "it admits no guest, and so never saw bob-phone's attempt"
 
     done = RUN.install(old1, EARLIER)
     assert done.status == 0, done
@@ -242,7 +243,7 @@ def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) ->
     assert is_recording(old1), "the earlier release doesn't know that unit"
     old1.run_ok("systemctl", "stop", UNIT)
     assert RUN.install(old1, NOW).status == 0
-    assert list_gaps(ask(team, "--to old1", since)) == {("old1", "stopped")}
+    assert list_gaps(ask(team, "--to old1", since)) == {("old1", "stopped"), ("old1", "unrouted")}
 
 
 def test_revoked_devices_keep_their_names_in_the_record(team: Team) -> None:

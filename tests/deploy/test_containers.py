@@ -313,8 +313,8 @@ def own_address(machine: PodmanMachine) -> str:
 def test_the_node_leaves_the_mesh_if_both_containers_stop(pair: tuple[PodmanMachine, PodmanMachine]) -> None:
     """An engine stops all containers of a pod at the same time. The hosts file is as before."""
     first, second = pair
-    before = first.node.hosts()
-    operators = before[: before.index(managed_names(first.node)[second.node.name].encode())]
+    lines = first.node.hosts().splitlines(keepends=True)
+    operators = b"".join(line for line in lines if b"managed automatically by wesher" not in line)
 
     first.podman("stop", "--time=30", "agent", "helper")
 
@@ -350,9 +350,10 @@ def test_the_helper_refuses_another_uid_from_another_container(machines: Callabl
         "--env=WESHER_RUNTIME_DIR=/tmp/run",
         "--tmpfs=/tmp:mode=1777",
         "--env=WESHER_CLUSTER_KEY_FILE=",
+        "--env=WESHER_OVERLAY_NET=10.0.0.0/8",
     )
     code, output = machine.wait_for_end("agent")
-    assert code == 1
+    assert code == 1, output
     assert "the helper closed the connection: it is stopping, or does not accept uid 61003" in output
     until(
         lambda: (
