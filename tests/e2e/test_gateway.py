@@ -247,6 +247,17 @@ def test_nobody_behind_the_gateway_takes_packets_for_its_own_ports(machines: Mac
         assert service.recv(100) == b"for the service"
 
 
+def test_a_later_masquerade_of_another_program_does_not_keep_the_source_port(machines: Machines) -> None:
+    """Of two chains with the same priority, the kernel runs the newer one first."""
+    machines.gateway.inside.nft("table ip later { chain out { type nat hook postrouting priority 100; masquerade; }; }")
+    try:
+        with open_port(machines.phone, "172.31.87.2") as sender, open_port(machines.desk, "172.20.7.50") as server:
+            sender.sendto(b"x", ("172.20.7.50", 700))
+            assert server.recvfrom(1)[1][1] >= 61000
+    finally:
+        machines.gateway.inside.nft("delete table ip later")
+
+
 def test_a_guest_cannot_reach_wireguard_through_its_own_tunnel(machines: Machines) -> None:
     """Otherwise WireGuard would believe that the guest is at the end of this tunnel, and send in a loop. The guest
     reaches the next port."""

@@ -132,6 +132,23 @@ def test_a_load_that_is_killed_keeps_the_old_rules_and_the_next_one_cleans_up(ga
     assert (len(present), in_force) == (1, present)
 
 
+def test_a_saved_ruleset_that_is_loaded_in_the_middle_of_a_load_leaves_no_chain_behind(gateway: Node) -> None:
+    follow_first_load_with(gateway, "/usr/sbin/nft 'chain ip wesher stale { type filter hook forward priority 0; }'")
+    gateway.wesher("gateway", "--routes", OFFICE)
+    gateway.run("test", "-d", "/run/followed")
+    assert "stale" not in gateway.run("nft", "list", "ruleset").stdout
+
+
+def test_rules_that_the_kernel_refuses_to_activate_are_removed_and_the_old_ones_stay(gateway: Node) -> None:
+    gateway.wesher("gateway", "--routes", OFFICE)
+    before = read_generations(gateway)
+    # The kernel only refuses this once a chain of the type `filter` leads there.
+    replace_nft(gateway, """[ "$1" = -f ] && { sed '/chain crossing/a masquerade' | /usr/sbin/nft -f -; exit; }""")
+    done = gateway.wesher("gateway", "--routes", OFFICE, check=False)
+    assert (done.returncode, "the kernel refuses the forwarding rules" in done.stderr) == (1, True)
+    assert read_generations(gateway) == before
+
+
 def test_a_listing_that_never_ends_stops_neither_a_single_run_nor_the_watcher(gateway: Node) -> None:
     """nft starts over at each change, so this is what it does while a large ruleset keeps changing."""
     gateway.inside.nft(FOREIGN_TABLES)

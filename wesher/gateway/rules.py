@@ -228,7 +228,8 @@ def build_table(
         # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
         _Chain("arriving", arriving, Hook("filter", "prerouting", _DSTNAT - 10)),
         _Chain("crossing", crossing, Hook("filter", "forward", 0)),
-        _Chain("leaving", leaving, Hook("nat", "postrouting", _SRCNAT)),
+        # Only the first SNAT counts, and another program's would keep the source port (see _MASQUERADE).
+        _Chain("leaving", leaving, Hook("nat", "postrouting", _SRCNAT - 1)),
         *_list_optional_chains(family, forwarding, translated),
     ]
     hooks = {chain.name: chain.hook for chain in chains if chain.hook}

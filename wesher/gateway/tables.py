@@ -14,7 +14,8 @@ If the process is killed in between, the old rules stay in force, and the next l
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Set
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from privhelper.access import commit
@@ -23,7 +24,7 @@ from wesher.common.host import nftables as nft
 from wesher.common.host.programs import run_program
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
-from wesher.gateway.rules import TABLE, Hook, Table, build_table_removal, get_family
+from wesher.gateway.rules import TABLE, Table, build_table_removal, get_family
 
 _ATTEMPTS: Final = 3  # a firewall reload between the two transactions makes the second one fail
 
@@ -72,40 +73,43 @@ class Tables:
 def _replace_rules(version: int, table: Table) -> None:
     """Carry out both transactions. Raises UserError if nft fails, and OSError if the kernel refuses."""
     family = nft.Family.IP if version == 4 else nft.Family.IP6
-
-    # A chain or set that is written inside a rule has a name such as `__set0`, and goes with its rule.
-    old_chains = [chain for chain in nft.read_chains(TABLE, family) if not chain.name.startswith("__")]
-    old_sets = [name for name in nft.read_set_names(TABLE, family) if not name.startswith("__")]
-
     suffix = f"_{os.urandom(4).hex()}"
     run_nft("-f", "-", commands=table.format(suffix))
 
-    switch = _list_switch(table.hooks, suffix, old_chains, old_sets)
+    # A chain or set that is written inside a rule has a name such as `__set0`, and goes with its rule.
+    chains = {chain.name: chain for chain in nft.read_chains(TABLE, family) if not chain.name.startswith("__")}
+    sets = {name for name in nft.read_set_names(TABLE, family) if not name.startswith("__")}
+    new_chains = {name for name in chains if name.endswith(suffix)}
+    new_sets = {name for name in sets if name.endswith(suffix)}
+
+    switch = []
+    kept_chains = set()
+    for name, hook in table.hooks.items():
+        wanted = nft.Chain(name, (), nft.Hook[hook.name.upper()], hook.priority, hook.type)
+        # Keep a base chain if possible. A packet could pass its successor before the commit, and itself after it.
+        if name in chains and chains[name]._replace(rules=()) == wanted:
+            kept_chains.add(name)
+        switch.append(nft.add_chain(TABLE, name, wanted.hook, wanted.priority, wanted.type))
+        switch.append(nft.add_rule(TABLE, name, nft.go_to(name + suffix)))
+
     with nft.open_netfilter() as netfilter:
-        commit(netfilter, nft.move_to_family(family, switch))
+        try:
+            removal = _list_removal(chains.keys() - new_chains, sets - new_sets, only_emptied=kept_chains)
+            commit(netfilter, nft.move_to_family(family, [*removal, *switch]))
+        except OSError:
+            with suppress(OSError):  # or each attempt would leave another generation behind
+                commit(netfilter, nft.move_to_family(family, _list_removal(new_chains, new_sets)))
+            raise
 
 
-def _list_switch(
-    hooks: Mapping[str, Hook], suffix: str, old_chains: Sequence[nft.Chain], old_sets: Sequence[str]
-) -> Iterator[Change]:
-    """Yield the changes that put the generation with this `suffix` in force, and delete all older chains and sets."""
-    base_chains = []
-    for name, hook in hooks.items():
-        base_chains.append(nft.Chain(name, (), nft.Hook[hook.name.upper()], hook.priority, hook.type))
-
-    for chain in old_chains:
-        yield nft.flush_chain(TABLE, chain.name)
-    for name in old_sets:
-        yield nft.delete_set(TABLE, name)
-    for chain in old_chains:
-        # A base chain stays. A packet could otherwise pass its successor before the commit, and itself after it.
-        if chain._replace(rules=()) not in base_chains:
-            yield nft.delete_chain(TABLE, chain.name)
-
-    for chain in base_chains:
-        yield nft.add_chain(TABLE, chain.name, chain.hook, chain.priority, chain.type)
-        yield nft.flush_chain(TABLE, chain.name)  # a saved ruleset may have brought it back in the meantime
-        yield nft.add_rule(TABLE, chain.name, nft.go_to(chain.name + suffix))
+def _list_removal(chains: Set[str], sets: Set[str], only_emptied: Set[str] = frozenset()) -> list[Change]:
+    """Return the changes that delete these chains and sets, which may refer to each other. The chains in
+    `only_emptied` just lose their rules."""
+    return [
+        *(nft.flush_chain(TABLE, name) for name in chains),
+        *(nft.delete_set(TABLE, name) for name in sets),
+        *(nft.delete_chain(TABLE, name) for name in chains - only_emptied),
+    ]
 
 
 def _list_table(version: int) -> str:

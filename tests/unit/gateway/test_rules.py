@@ -75,7 +75,7 @@ ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
     assert table.hooks == {
         "arriving": Hook("filter", "prerouting", -110),
         "crossing": Hook("filter", "forward", 0),
-        "leaving": Hook("nat", "postrouting", 100),
+        "leaving": Hook("nat", "postrouting", 99),
     }
 
 
