@@ -151,15 +151,15 @@ def pausing_wireguard(node: Node) -> Iterator[None]:
 def test_a_lasting_error_is_logged_once_and_then_its_end(make_nodes: MakeNodes) -> None:
     server, client = make_nodes(2)
     connect(server, {client: server.address})
-    client.run("ip", "route", "add", "unreachable", server.address)
-    client.run("ping", "-c20", "-i0.05", "-W1", "10.9.0.1", check=False)
-    client.run("ip", "route", "delete", "unreachable", server.address)
+    client.inside.ip("link set eth0 down")  # wireguard-go sticks to its interface, so an unreachable route wouldn't do
+    assert client.run("ping", "-c20", "-i0.05", "-W1", "10.9.0.1", check=False).returncode != 0
+    client.inside.ip("link set eth0 up")
 
     def read_errors() -> list[str]:
         return [line for line in client.daemons[0].stdout_text().splitlines() if line.startswith("ERROR")]
 
     until(lambda: "has not occurred for a minute" in "".join(read_errors()), 70, "its end is logged")
-    assert ["no route to host" in line for line in read_errors()] == [True, True]
+    assert ["network is unreachable" in line for line in read_errors()] == [True, True]
 
 
 def test_an_ipv6_packet_that_follows_an_ipv4_one_reaches_its_own_peer(make_nodes: MakeNodes) -> None:
