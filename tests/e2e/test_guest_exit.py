@@ -148,6 +148,20 @@ def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene:
     assert send() > {*ELSEWHERE, server.address, SECOND_ADDRESS}, "it takes the loss of both to let the guest in"
 
 
+def test_the_exit_stays_closed_to_private_addresses_while_a_saved_ruleset_loads(scene: Scene) -> None:
+    """That is a single transaction, in which recent kernels activate the rules before they fill the sets."""
+    server, laptop, _ = scene
+    counter = f"chain out {{ type filter hook postrouting priority 0; udp dport {PORT + 1} counter; }}"
+    server.run("sh", "-ec", "(echo delete table ip wesher; nft list table ip wesher) >/run/saved")
+    server.run("nft", f"table ip spy {{ {counter}; }}")
+    with datagrams.stream_datagrams(laptop.inside.pid, server.inside.pid, "10.9.9.9", [PORT + 1], interval_s=0.0002):
+        server.run("sh", "-ec", "for _ in $(seq 100); do nft -f /run/saved; done")
+    assert "counter packets 0 " in server.run("nft", "list", "table", "ip", "spy").stdout
+
+    assert not laptop.run("bash", "-c", f"echo >/dev/udp/{WEBSITE}/{PORT + 1}").stderr
+    until(lambda: "packets 1 " in server.run("nft", "list", "table", "ip", "spy").stdout, 5, "the spy sees the exit")
+
+
 def test_a_guest_cannot_steer_a_packet_to_a_private_address_with_a_source_route(scene: Scene) -> None:
     """The rules see the first hop, a public address, and any router on the way may honour the rest of the route."""
     server, laptop, _ = scene

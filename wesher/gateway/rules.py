@@ -30,6 +30,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
@@ -698,11 +699,23 @@ def _match_guests(guests: Sequence[Guest]) -> str:
 
 
 def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = (), side: str = "daddr") -> str:
-    """Return the match for public IPv4 addresses on one `side`, other than the overlay nets and `excluded`."""
+    """Return the match for public IPv4 addresses on one `side`, other than the overlay nets and `excluded`.
+
+    It lists the public ranges, not the barred ones, because a set seems empty for a moment while a saved ruleset loads
+    (see tables.py).
+    """
     overlay_nets = [overlay.net for overlay in forwarding.overlays]
     barred_networks = _merge([*NOT_PUBLIC, *overlay_nets, *excluded])
     barred_ipv4_networks = [network for network in barred_networks if network.version == 4]
-    return f"ip {side} != {_format_set(barred_ipv4_networks)}"
+
+    # They are in ascending order, and NOT_PUBLIC covers both ends of the address space.
+    public_ranges = []
+    for lower, higher in pairwise(barred_ipv4_networks):
+        if lower[-1] + 1 != higher[0]:
+            public_ranges.append(f"{lower[-1] + 1}-{higher[0] - 1}")
+    if not public_ranges:  # nft has no empty set
+        return f"ip {side} != 0.0.0.0/0"
+    return f"ip {side} {_format_set(public_ranges)}"
 
 
 def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
