@@ -461,6 +461,17 @@ def test_a_saved_ruleset_loads_and_neither_it_nor_a_flush_changes_the_rules(benc
     assert [bench.arrives(name, 5432) for name in ("web1", "other1")] == [False, True]
 
 
+def test_a_saved_copy_of_the_rules_enforces_nothing_while_it_exists(bench: Bench) -> None:
+    """It would have outdated rules, and its sets of ports would seem empty for a moment."""
+    sets = bench.start_with(RULES, "web1")
+    bench.nft("nft list ruleset | sed '/flags owner/d' >/run/saved")  # so that it outlasts nft
+    sets.withdraw(ip_address(bench.locate("web1")))
+    sets.grant(ip_address(bench.locate("other1")), ["web*"])
+    bench.nft("nft -f /run/saved")
+    assert bench.nft("nft list tables").count("wesher-wg9") == 2
+    assert [bench.arrives(name, 5432) for name in ("web1", "other1")] == [False, True]
+
+
 def test_a_restart_keeps_the_nodes_of_a_pattern_only_while_it_is_in_use(bench: Bench) -> None:
     """Otherwise a pattern that comes back would bring addresses with it that other nodes have by now."""
     bench.start_with(RULES, "web1", "admin1")

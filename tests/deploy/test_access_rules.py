@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 import pytest
@@ -13,12 +12,10 @@ from tests.deploy.machine import Machine
 from tests.deploy.releases import NOW, RUN
 from tests.lab import Lab, Node, until
 from tests.lab.ci import skip_but_in_ci
-from tests.lab.faults import expect_cause
 from tests.lab.mesh import rename, start
 from tests.lab.owned_daemons import OWNED, approve, start_approved
 from tests.lab.owner import Owner
 from tests.lab.requirements import needs_lasting_tables
-from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, needs_lasting_tables]
 
@@ -55,33 +52,13 @@ def test_a_port_that_podman_publishes_is_only_open_to_the_nodes_that_a_rule_name
         assert [connects(web, 22), connects(admin, 5432)] == [False, False]
 
 
-@pytest.mark.cures("SAVED_ACCESS_RULES")
 @pytest.mark.parametrize("factory", ["trixie"], indirect=True)
-def test_saved_access_rules_are_only_reported_on_a_node_that_no_longer_has_rules(fresh: Machine) -> None:
-    """Only a recent nft saves the flag that makes a copy last."""
-
-    def count_tables() -> int:
-        return fresh.run_ok("nft", "list", "tables").count("wesher-wgoverlay")
-
-    def check() -> list[str]:
-        return [fresh.run("wesher", "check", "--unit", "wesher").out, fresh.run("wesher", "status", "--check").out]
-
-    report = expect_cause(Fault.SAVED_ACCESS_RULES, path="/etc/nftables.conf")
+def test_a_lasting_copy_of_the_access_rules_from_a_saved_ruleset_is_deleted(fresh: Machine) -> None:
+    """Only a recent nft saves the flag that makes it last."""
     assert RUN.install(fresh, NOW).status == 0
     fresh.run_ok("sh", "-ec", NETWORK)
     fresh.run_ok("wesher", "set", f"owner={Owner().option}", "allow=web*:5432")
     fresh.run_ok("systemctl", "start", "wesher")
-    fresh.run_ok("sh", "-ec", "nft add table inet own; nft list ruleset >/etc/nftables.conf; nft -f /etc/nftables.conf")
-    until(lambda: count_tables() == 1, 5, "the keeper has deleted the copy")
-    assert [report.is_in(output) for output in check()] == [False, False]
-
-    fresh.run_ok("wesher", "set", "--force", "allow=")
-    assert count_tables() == 0
-    fresh.run_ok("nft", "-f", "/etc/nftables.conf")
-    assert [report.is_in(output) for output in check()] == [True, True]
-    assert count_tables() == 1
-
-    (fix,) = re.findall(f"{report.pattern.pattern}.*run: (.*)", check()[1])
-    fresh.run_ok("sh", "-ec", f"{fix.replace('sudo ', '')}; nft -f /etc/nftables.conf; grep own /etc/nftables.conf")
-    assert count_tables() == 0
-    assert [report.is_in(output) for output in check()] == [False, False]
+    for _ in range(2):  # a ruleset that was saved with the copy in it wouldn't load
+        fresh.run_ok("sh", "-ec", "(echo flush ruleset; nft list ruleset) >/run/saved; nft -f /run/saved")
+        until(lambda: fresh.run_ok("nft", "list", "tables").count("wesher-wgoverlay") == 1, 5, "the copy is gone")

@@ -17,7 +17,6 @@ from wesher.admin.diagnosis.host.egress import find_lost_egress_table
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.admin.diagnosis.host.guard import find_gap_in_guard, find_unguarded_routes
 from wesher.admin.diagnosis.host.ingress_rules import find_unforwarded_guests, read_configured_ingress
-from wesher.admin.diagnosis.host.saved_ruleset import find_saved_access_rules
 from wesher.admin.diagnosis.host.settings_file import find_bad_settings_file
 from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers
 from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm
@@ -148,9 +147,6 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
         problems += map(str, inspect(interface))
 
     settings = daemon.settings.recall_all()
-    if not settings.get_text("allow"):
-        problems += map(str, find_saved_access_rules(interface))
-
     return _HostFacts(
         problems=problems,
         ingress=read_configured_ingress(settings),

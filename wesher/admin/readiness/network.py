@@ -16,7 +16,6 @@ from wesher.admin.diagnosis.contacts import ContactResult, find_contact_fault, f
 from wesher.admin.diagnosis.host.conntrack import find_small_table
 from wesher.admin.diagnosis.host.firewall import explain_opening_ports, find_closed_firewall
 from wesher.admin.diagnosis.host.ingress_rules import judge_planned_ingress
-from wesher.admin.diagnosis.host.saved_ruleset import find_saved_access_rules
 from wesher.admin.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.admin.readiness.start import (
     START_FAILURES,
@@ -357,8 +356,6 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
 def check_access_rules(start: PlannedStart) -> CheckOutput:
     """Check that the kernel can keep the rules of --allow, and that each of them names a known node or guest."""
     if not start.pinned.allow:
-        for fault in find_saved_access_rules(start.pinned.interface):
-            yield warning(str(fault))
         return
 
     if has_capability(NET_ADMIN):

@@ -547,9 +547,6 @@ class Fault(Enum):
         "move wesher's files there to a local disk; to dismiss this until the next boot, run: sudo rm {path}")
     DISK_READ_ONLY = ("the file system at {directory} is read-only",
         "look for disk errors in `sudo dmesg`, repair it or make it writable, and then reboot")
-    SAVED_ACCESS_RULES = (
-        "{path} contains this node's former access rules, which every firewall reload puts back in force",
-        "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")
     GUARD_REFUSED = (
         "the kernel refuses wesher's nftables rules ({reason}), so nothing keeps other hosts from the overlay address, "
         "or the agent from this host's local services",

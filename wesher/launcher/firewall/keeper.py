@@ -1,8 +1,8 @@
 """The *keeper*, a process that protects the node's firewall (tables.py) where systemd can't.
 
 It holds the socket that owns one copy of the rules, and loads the other copy again whenever that has been removed. It
-also deletes the copy of the access rules that a saved ruleset brings back. That would enforce outdated rules, and once
-it had been saved next to the original, the host's ruleset would no longer load.
+also deletes the copy of the access rules that a saved ruleset brings back. Once that had been saved next to the
+original, the host's ruleset would no longer load.
 
 It has CAP_NET_ADMIN and the helper's sandbox. It reads nothing but its configuration and the kernel's answers, and
 exits along with the helper.

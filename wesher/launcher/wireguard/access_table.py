@@ -61,6 +61,10 @@ _LATE_PRIORITY: Final = 300  # after a container's answer has been given the pub
 
 _OWN_ADDRESS_CHAIN: Final = "to_overlay_address"
 
+_IF_COPY_CHAIN: Final = "accept_if_copy "
+"""An empty chain, to which every chain that drops packets jumps first. In a saved copy of the table, it accepts
+everything; see `nft.add_twins`."""
+
 _MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
 """The connection tracking label of flows that another node may have started, and that therefore get no replies from a
 tunnel. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
@@ -275,13 +279,16 @@ def _list_chains(
         nft.match_output(pinned.interface) + conditions + nft.set_label(_MAYBE_INBOUND)
         for conditions in untracked_flows.list_server_conditions()
     ]
-    return [
-        Chain("from_tunnels", incoming_rules, Hook.PREROUTING, _PRIORITY),
+    accept_if_copy = nft.jump(_IF_COPY_CHAIN)
+    chains = [
+        Chain("from_tunnels", [accept_if_copy, *incoming_rules], Hook.PREROUTING, _PRIORITY),
         Chain("to_tunnels", labelling_rules, Hook.POSTROUTING, _PRIORITY),
-        Chain("answers", outgoing_rules, Hook.POSTROUTING, _LATE_PRIORITY),
+        Chain("answers", [accept_if_copy, *outgoing_rules], Hook.POSTROUTING, _LATE_PRIORITY),
         Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
-        Chain(_OWN_ADDRESS_CHAIN, list(_list_own_address_rules(pinned))),
+        Chain(_OWN_ADDRESS_CHAIN, [accept_if_copy, *_list_own_address_rules(pinned)]),
+        Chain(_IF_COPY_CHAIN, []),
     ]
+    return nft.add_twins(chains)
 
 
 def _name_pair_set(pinned: Pinned) -> str:
