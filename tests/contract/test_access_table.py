@@ -211,14 +211,16 @@ def bench(request: pytest.FixtureRequest) -> Iterator[Bench]:
 
 @pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
 def test_the_table_is_the_one_in_the_sample(bench: Bench) -> None:
-    """Each version of nft words rules differently, so the sample goes through the kernel as well."""
+    """Each version of nft words rules differently, and merges twin chains as it loads them, so both go through it."""
     bench.pinned = replace(bench.pinned, accept_routes=(AcceptedSubnet(ip_network("192.168.7.0/24"), ()),))
     bench.host.inside.ip("address flush dev wg9 scope link")  # a real tunnel has no such address
     bench.start_with(RULES, "web1", "admin1")
-    bench.others.inside.nft(SAMPLE.read_text())
-    ours = bench.list_access_table()
-    sample = bench.others.run("nft", "--stateless", "list", "ruleset").stdout
-    assert ours[ours.index("\tset ") :].splitlines() == sample[sample.index("\tset ") :].splitlines()
+
+    def load_and_list(table: str) -> list[str]:
+        bench.others.inside.nft("flush ruleset\ntable inet copy {\n" + table[table.index("\tset ") :])
+        return bench.others.run("nft", "--stateless", "list", "ruleset").stdout.splitlines()
+
+    assert load_and_list(bench.list_access_table()) == load_and_list(SAMPLE.read_text())
 
 
 @pytest.mark.guards("T-66")
