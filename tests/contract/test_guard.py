@@ -7,6 +7,7 @@ import os
 import socket
 from contextlib import suppress
 from dataclasses import replace
+from enum import IntEnum
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -247,7 +248,8 @@ def test_a_saved_copy_of_the_access_rules_is_deleted_as_soon_as_nft_lets_go_of_i
 def test_a_kernel_without_the_bridge_family_trusts_bridges_by_name(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nftables, "_NFPROTO_BRIDGE", b"\x63")  # which no kernel has
+    families = {family.name: family.value for family in nftables.Family} | {"BRIDGE": 99}  # which no kernel has
+    monkeypatch.setattr(nftables, "Family", IntEnum("Family", families))
     put_on_bridge(bench, "vmbr0", "eth1", is_filtered=False)
     bench.start("")
     assert enters(bench) == [False, False]
