@@ -328,10 +328,11 @@ def add_twins(chains: Sequence[Chain]) -> list[Chain]:
     """Return the chains, preceded by a *twin* for each whose name ends in a space. That makes a saved copy harmless.
 
     An administrator who saves the ruleset and loads it later gets a copy of our table, which must not enforce outdated
-    rules. A twin is an unused chain that has the same name without the space, and accepts everything. nft drops the
+    rules. A twin has the same hook, if any, and the same name without the space, and accepts everything. nft drops the
     space when it saves a ruleset, so in the copy, the two chains are merged, and the twin's `accept` comes first.
     """
-    twins = [Chain(chain.name.rstrip(), [accept()]) for chain in chains if chain.name.endswith(" ")]
+    spaced_chains = [chain for chain in chains if chain.name.endswith(" ")]
+    twins = [chain._replace(name=chain.name.rstrip(), rules=[accept()]) for chain in spaced_chains]
     return [*twins, *chains]
 
 

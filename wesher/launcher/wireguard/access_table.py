@@ -62,8 +62,8 @@ _LATE_PRIORITY: Final = 300  # after a container's answer has been given the pub
 _OWN_ADDRESS_CHAIN: Final = "to_overlay_address"
 
 _IF_COPY_CHAIN: Final = "accept_if_copy "
-"""An empty chain, to which every chain that drops packets jumps first. In a saved copy of the table, it accepts
-everything; see `nft.add_twins`."""
+"""An empty chain, to which the chains that drop arriving packets jump first. In a saved copy of the table, it
+accepts everything; see `nft.add_twins`."""
 
 _MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
 """The connection tracking label of flows that another node may have started, and that therefore get no replies from a
@@ -283,7 +283,9 @@ def _list_chains(
     chains = [
         Chain("from_tunnels", [accept_if_copy, *incoming_rules], Hook.PREROUTING, _PRIORITY),
         Chain("to_tunnels", labelling_rules, Hook.POSTROUTING, _PRIORITY),
-        Chain("answers", [accept_if_copy, *outgoing_rules], Hook.POSTROUTING, _LATE_PRIORITY),
+        # This has a twin of its own. A rollback to 1.0.0 deletes the chains that it doesn't know in any order, which
+        # fails if one jumps to another.
+        Chain("answers ", outgoing_rules, Hook.POSTROUTING, _LATE_PRIORITY),
         Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
         Chain(_OWN_ADDRESS_CHAIN, [accept_if_copy, *_list_own_address_rules(pinned)]),
         Chain(_IF_COPY_CHAIN, []),
