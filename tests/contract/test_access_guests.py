@@ -8,12 +8,17 @@ from ipaddress import IPv4Network
 
 import pytest
 
+from privhelper.access import commit
+from privhelper.netlink import Netlink
 from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import GOSSIP_PORT, Bench, bench, carries
+from tests.lab.namespaces import inside
 from wesher.common.config.guests import MAX_GUESTS, GuestAddress, parse_guests
 from wesher.common.config.options import MAX_ACCESS_RULES
+from wesher.common.host import nftables as nft
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.wireguard import access_table
+from wesher.launcher.wireguard.access_names import name_table
 
 __all__ = ["bench"]
 
@@ -121,3 +126,19 @@ def test_the_largest_table_with_guests_replaces_another(bench: Bench, monkeypatc
         bench.host.inside.ip(f"route replace {bench.guests[-16].address} dev wg9")
         assert [bench.arrives(str(bench.guests[-16].address), last + offset) for offset in (85, 86)] == [True, False]
         assert bench.list_access_table().count("chain rules_") == 64, "those of the earlier table are gone"
+
+
+@pytest.mark.parametrize("backwards", [False, True])
+def test_release_1_0_0_can_take_over_the_table_of_as_many_rules_as_it_allows(bench: Bench, backwards: bool) -> None:
+    """After a downgrade, it empties the chains that it knows, and deletes the rest in the order of a Python set."""
+    admit(bench)
+    bench.start(",".join(f"anna+web1:{port}" for port in range(1, 17)))
+    table = name_table(bench.pinned.interface)
+    known = {"from_tunnels", "to_tunnels", "from_outside", "to_overlay_address"}
+
+    with inside(bench.host.inside):
+        unknown = sorted(nft.read_chain_names(table) - known, reverse=backwards)
+        changes = [nft.flush_chain(table, name) for name in known]
+        changes += [nft.delete_chain(table, name) for name in unknown]
+        commit(Netlink(bench.owner), changes)
+        assert nft.read_chain_names(table) == known
