@@ -12,12 +12,15 @@ import pytest
 
 from tests.lab import Lab, Node, until
 from tests.lab.lab import wesher_command
+from tests.lab.namespaces import inside
 from wesher.common.ipc.verdicts import GATEWAY_DIR, VERDICTS_FILE, find_verdict
 from wesher.common.wording.faults import Fault
+from wesher.gateway.system import has_rule_for
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 OFFICE = "172.20.7.0/24"
+WAREHOUSE = "172.20.9.0/24"
 UNIT = Path(__file__).parents[2] / "dist/systemd/wesher-gateway-watch.service"
 
 FOREIGN_TABLES = """
@@ -130,6 +133,15 @@ def test_a_load_that_is_killed_keeps_the_old_rules_and_the_next_one_cleans_up(ga
     gateway.wesher("gateway", "--routes", OFFICE)
     present, in_force = read_generations(gateway)
     assert (len(present), in_force) == (1, present)
+
+
+def test_the_check_does_not_count_the_rules_of_a_load_that_was_killed(gateway: Node) -> None:
+    gateway.wesher("gateway", "--routes", OFFICE)
+    follow_first_load_with(gateway, "kill -9 $PPID")
+    assert gateway.start("gateway", "--routes", WAREHOUSE).wait(20) != 0
+    assert WAREHOUSE in gateway.run("nft", "list", "ruleset").stdout
+    with inside(gateway.inside):
+        assert [has_rule_for(ip_network(subnet)) for subnet in (OFFICE, WAREHOUSE)] == [True, False]
 
 
 def test_a_saved_ruleset_that_is_loaded_in_the_middle_of_a_load_leaves_no_chain_behind(gateway: Node) -> None:

@@ -25,7 +25,7 @@ from wesher.common.output.messages import UserError
 from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
 from wesher.gateway.rules import Forwarding, Table, build_expiry_test, build_table, get_family
-from wesher.gateway.tables import Tables, run_nft
+from wesher.gateway.tables import Tables, list_active_chains, run_nft
 
 VERSIONS: Final = (4, 6)
 
@@ -179,11 +179,10 @@ def is_kubernetes_node() -> bool:
 
 
 def has_rule_for(network: Network) -> bool:
-    """Return whether the loaded rules let other nodes reach the subnet through this host. Raises UserError if nft
+    """Return whether the rules in force let other nodes reach the subnet through this host. Raises UserError if nft
     fails."""
     family = get_family(network.version)
-    ruleset = run_nft("--terse", "list", "ruleset")
-    masqueraded_sets = re.findall(rf"ct original {family} daddr (.*?) masquerade", ruleset, re.DOTALL)
+    masqueraded_sets = re.findall(rf"ct original {family} daddr (.*?) masquerade", list_active_chains(), re.DOTALL)
     elements = re.findall(r"[\w.:/-]+", " ".join(masqueraded_sets))
     return any(_covers(element, network) for element in elements)
 

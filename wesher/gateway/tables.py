@@ -14,6 +14,7 @@ If the process is killed in between, the old rules stay in force, and the next l
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Set
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -110,6 +111,15 @@ def _list_removal(chains: Set[str], sets: Set[str], only_emptied: Set[str] = fro
         *(nft.delete_set(TABLE, name) for name in sets),
         *(nft.delete_chain(TABLE, name) for name in chains - only_emptied),
     ]
+
+
+def list_active_chains() -> str:
+    """Return nft's listing of the base chains, and of the chains that they go to. That leaves out a generation that was
+    never switched to. Raises UserError if nft fails."""
+    ruleset = run_nft("--terse", "list", "ruleset")
+    targets = set(re.findall(r"goto (\w+)", ruleset))
+    chains = re.findall(r"^\tchain (\w+) {(.*?)^\t}", ruleset, re.MULTILINE | re.DOTALL)
+    return "".join(rules for name, rules in chains if " hook " in rules or name in targets)
 
 
 def _list_table(version: int) -> str:
