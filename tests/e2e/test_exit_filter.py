@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import select
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
@@ -118,6 +120,28 @@ def test_a_stream_to_a_guest_ends_when_its_port_is_closed(scene: Scene) -> None:
         while select.select([guest], [], [], 1)[0]:
             senders.append(guest.recvfrom(1)[1])
         assert senders == [(DATABASE, 443)]
+
+
+def test_a_stream_that_has_ended_stays_so_while_a_saved_ruleset_loads(scene: Scene) -> None:
+    """That is a single transaction, in which recent kernels activate the rules before they fill the sets."""
+    with open_socket(scene.bob.inside.pid) as guest, open_socket(scene.world.inside.pid) as server:
+        server.bind((DATABASE, 5432))
+        server.settimeout(bound(5))
+        guest.sendto(b"x", server.getsockname())
+        _, client = server.recvfrom(1)
+        server.sendto(b"x", client)
+        guest.settimeout(bound(5))
+        guest.recv(1)
+
+        tell(scene.hub, FilterExit(exit_filter=ExitFilter((ENTRY,))))
+        scene.hub.run("sh", "-ec", "(echo delete table ip wesher; nft list table ip wesher) >/run/saved")
+        with ThreadPoolExecutor() as pool:
+            reloads = pool.submit(scene.hub.run, "sh", "-ec", "for _ in $(seq 100); do nft -f /run/saved; done")
+            while not reloads.done():
+                server.sendto(b"x", client)
+                time.sleep(0.0001)
+            reloads.result()
+        assert select.select([guest], [], [], 1)[0] == []
 
 
 def test_a_damaged_filter_closes_the_exit_until_it_is_replaced(scene: Scene) -> None:

@@ -324,9 +324,8 @@ def _list_answering_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
     if exit_guests:
         to_guests = f"ip daddr {_format_addresses(exit_guests)} fib saddr type unicast"
         if _has_exit_filter(forwarding):
-            through_exit = _match_public(forwarding, _list_exit_exceptions(forwarding), side="saddr")
-            from_filtered = f"ip saddr {_format_filtered_addresses(forwarding)}"
-            yield f"{from_filtered} {to_guests} {through_exit} {_jump('public_answers')}"
+            from_filtered = f"ip saddr {_format_set(_list_filtered_addresses(forwarding))}"
+            yield f"{from_filtered} {to_guests} {_jump('public_answers')}"
         yield f"{to_guests} {_match_public(forwarding, _list_subnets(forwarding.overlays), side='saddr')} accept"
 
     for chain in _name_access_chains(forwarding):
@@ -463,9 +462,11 @@ def _list_guest_rules(
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
     if _has_exit_filter(forwarding):
-        yield f"ip daddr {_format_filtered_addresses(forwarding)} {_match_exit(forwarding)} {_jump('public')}"
+        to_filtered = f"ip daddr {_format_set(_list_filtered_addresses(forwarding))}"
+        yield f"{_match_exit(forwarding, to_filtered)} {_jump('public')}"
     if has_exit:
-        yield f"{_match_exit(forwarding)} accept"
+        to_public = _match_public(forwarding, _list_exit_exceptions(forwarding))
+        yield f"{_match_exit(forwarding, to_public)} accept"
     for chain in _name_access_chains(forwarding):
         yield f"iifname {_quote(GUESTS_INTERFACE)} fib daddr oifname != {tunnels} {_jump(chain)}"
     if has_exit:
@@ -618,15 +619,13 @@ def _match_queries(family: str, forwarding: Forwarding) -> str:
     return f"iifname {_quote(GUESTS_INTERFACE)} {addresses} meta l4proto {{ tcp, udp }} th dport 53"
 
 
-def _match_exit(forwarding: Forwarding) -> str:
-    """Return the match for the guests' packets to the Internet. Overlay nets and subnets may have public addresses too,
-    and so may this host and whatever lies behind a tunnel, which only the routes can tell."""
+def _match_exit(forwarding: Forwarding, to_public: str) -> str:
+    """Return the match for the guests' packets to the Internet, given one for their public destinations. This host and
+    whatever lies behind a tunnel may have public addresses too, which only the routes can tell."""
     guests = [guest for guest in forwarding.guests if guest.has_exit]
     tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
-    return (
-        f"{_match_guests(guests)} {_match_public(forwarding, _list_exit_exceptions(forwarding))} "
-        f"fib daddr type unicast fib daddr oif != 0 fib daddr oifname != {tunnels}"
-    )
+    is_routed_outside = f"fib daddr type unicast fib daddr oif != 0 fib daddr oifname != {tunnels}"
+    return f"{_match_guests(guests)} {to_public} {is_routed_outside}"
 
 
 def _list_exit_exceptions(forwarding: Forwarding) -> list[Network]:
@@ -636,11 +635,17 @@ def _list_exit_exceptions(forwarding: Forwarding) -> list[Network]:
 
 
 def _has_exit_filter(forwarding: Forwarding) -> bool:
-    return bool(forwarding.exit_filter.entries) and any(guest.has_exit for guest in forwarding.guests)
+    return any(guest.has_exit for guest in forwarding.guests) and bool(_list_filtered_addresses(forwarding))
 
 
-def _format_filtered_addresses(forwarding: Forwarding) -> str:
-    return _format_set(sorted({entry.address for entry in forwarding.exit_filter.entries}))
+def _list_filtered_addresses(forwarding: Forwarding) -> list[Address]:
+    """Return the filter's addresses to which the exit leads.
+
+    A rule can't pick those out with `_match_public`, because it would skip the filter while that set seems empty.
+    """
+    barred_networks = _list_barred_networks(forwarding, _list_exit_exceptions(forwarding))
+    addresses = sorted({entry.address for entry in forwarding.exit_filter.entries})
+    return [address for address in addresses if not any(address in network for network in barred_networks)]
 
 
 def _list_exit_filter_rules(forwarding: Forwarding, *, is_answer: bool = False) -> Iterator[str]:
@@ -698,19 +703,20 @@ def _match_guests(guests: Sequence[Guest]) -> str:
     return f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_addresses(guests)}"
 
 
+def _list_barred_networks(forwarding: Forwarding, excluded: Sequence[Network]) -> list[Network]:
+    """Return the IPv4 networks that aren't public, the overlay nets and `excluded`, merged and in ascending order."""
+    overlay_nets = [overlay.net for overlay in forwarding.overlays]
+    return [network for network in _merge([*NOT_PUBLIC, *overlay_nets, *excluded]) if network.version == 4]
+
+
 def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = (), side: str = "daddr") -> str:
     """Return the match for public IPv4 addresses on one `side`, other than the overlay nets and `excluded`.
 
     It lists the public ranges, not the barred ones, because a set seems empty for a moment while a saved ruleset loads
-    (see tables.py).
+    (see tables.py). So only use it in rules that accept.
     """
-    overlay_nets = [overlay.net for overlay in forwarding.overlays]
-    barred_networks = _merge([*NOT_PUBLIC, *overlay_nets, *excluded])
-    barred_ipv4_networks = [network for network in barred_networks if network.version == 4]
-
-    # They are in ascending order, and NOT_PUBLIC covers both ends of the address space.
     public_ranges = []
-    for lower, higher in pairwise(barred_ipv4_networks):
+    for lower, higher in pairwise(_list_barred_networks(forwarding, excluded)):  # NOT_PUBLIC covers both ends
         if lower[-1] + 1 != higher[0]:
             public_ranges.append(f"{lower[-1] + 1}-{higher[0] - 1}")
     if not public_ranges:  # nft has no empty set
