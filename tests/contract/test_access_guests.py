@@ -9,7 +9,7 @@ from ipaddress import IPv4Network
 import pytest
 
 from privhelper.access import commit
-from privhelper.netlink import Netlink
+from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import GOSSIP_PORT, Bench, bench, carries
 from tests.lab.namespaces import inside
@@ -130,15 +130,28 @@ def test_the_largest_table_with_guests_replaces_another(bench: Bench, monkeypatc
 
 @pytest.mark.parametrize("backwards", [False, True])
 def test_release_1_0_0_can_take_over_the_table_of_as_many_rules_as_it_allows(bench: Bench, backwards: bool) -> None:
-    """After a downgrade, it empties the chains that it knows, and deletes the rest in the order of a Python set."""
+    """In one transaction, it adopts the table, adds and empties its own chains, and deletes the rest in any order."""
     admit(bench)
     bench.start(",".join(f"anna+web1:{port}" for port in range(1, 17)))
     table = name_table(bench.pinned.interface)
-    known = {"from_tunnels", "to_tunnels", "from_outside", "to_overlay_address"}
+    known = {
+        "from_tunnels": (nft.Hook.PREROUTING, -160),
+        "to_tunnels": (nft.Hook.POSTROUTING, -160),
+        "forged_sources": (nft.Hook.PREROUTING, -450),
+        "from_outside": (nft.Hook.PREROUTING, -160),
+        "to_overlay_address": (None, 0),
+    }
 
     with inside(bench.host.inside):
-        unknown = sorted(nft.read_chain_names(table) - known, reverse=backwards)
-        changes = [nft.flush_chain(table, name) for name in known]
+        flags = access_table.choose_table_flags(has_store=True)
+        if nft.TableFlag.PERSIST in flags:  # then the table can also outlive its socket, as after a failed start
+            bench.owner.close()
+            bench.owner = bench.stack.enter_context(connect(nft.NETLINK_NETFILTER))
+
+        changes = [nft.add_table(table, flags)]
+        for name, (hook, priority) in known.items():
+            changes += [nft.add_chain(table, name, hook, priority), nft.flush_chain(table, name)]
+        unknown = sorted(nft.read_chain_names(table) - known.keys(), reverse=backwards)
         changes += [nft.delete_chain(table, name) for name in unknown]
         commit(Netlink(bench.owner), changes)
-        assert nft.read_chain_names(table) == known
+        assert nft.read_chain_names(table) == known.keys()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.access import AccessSets
+from privhelper.access import AccessSets, commit
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet, Pinned
@@ -26,7 +26,7 @@ from wesher.admin.settings.clients import Client, is_outsider, list_tracked_clie
 from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, leave_out_guests
 from wesher.common.config.options import MAX_ACCESS_RULES, parse_access_rules
 from wesher.common.config.ports import MAX_PORT_RANGES
-from wesher.common.host.nftables import NETLINK_NETFILTER
+from wesher.common.host.nftables import NETLINK_NETFILTER, flush_set
 from wesher.common.host.users import Credentials
 from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.firewall.guard import Guard
@@ -472,6 +472,24 @@ def test_a_saved_copy_of_the_rules_enforces_nothing_while_it_exists(bench: Bench
     bench.nft("nft -f /run/saved")
     assert bench.nft("nft list tables").count("wesher-wg9") == 2
     assert [bench.arrives(name, 5432) for name in ("web1", "other1")] == [False, True]
+
+
+def test_a_saved_copy_does_not_take_a_client_for_a_server_that_once_had_its_port(bench: Bench) -> None:
+    """It would label the client's flow, whose replies the real table would then drop."""
+    with bench.open(bench.host, socket.SOCK_DGRAM, port=40000):
+        bench.start(RULES)
+    bench.nft("nft list ruleset | sed '/flags owner/d' >/run/saved")
+    with inside(bench.host.inside):
+        commit(Netlink(bench.owner), [flush_set(name_table("wg9"), "udp_servers")])  # as five minutes would
+    bench.nft("nft -f /run/saved")
+
+    with (
+        bench.open(bench.host, socket.SOCK_DGRAM, bench.locate("db1"), 40000) as client,
+        bench.open(bench.others, socket.SOCK_DGRAM, bench.locate("other1"), 50001) as server,
+    ):
+        client.connect(server.getsockname())
+        server.connect(client.getsockname())
+        assert (carries(client, server), carries(server, client)) == (True, True)
 
 
 def test_a_restart_keeps_the_nodes_of_a_pattern_only_while_it_is_in_use(bench: Bench) -> None:

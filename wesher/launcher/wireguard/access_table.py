@@ -62,7 +62,7 @@ _LATE_PRIORITY: Final = 300  # after a container's answer has been given the pub
 _OWN_ADDRESS_CHAIN: Final = "to_overlay_address"
 
 _IF_COPY_CHAIN: Final = "accept_if_copy "
-"""An empty chain, to which the chains that drop arriving packets jump first. In a saved copy of the table, it
+"""An empty chain, to which the chains that drop or label packets jump first. In a saved copy of the table, it
 accepts everything; see `nft.add_twins`."""
 
 _MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
@@ -282,13 +282,16 @@ def _list_chains(
     accept_if_copy = nft.jump(_IF_COPY_CHAIN)
     chains = [
         Chain("from_tunnels", [accept_if_copy, *incoming_rules], Hook.PREROUTING, _PRIORITY),
-        Chain("to_tunnels", labelling_rules, Hook.POSTROUTING, _PRIORITY),
+        Chain("to_tunnels", [accept_if_copy, *labelling_rules], Hook.POSTROUTING, _PRIORITY),
         # This has a twin of its own. A rollback to 1.0.0 deletes the chains that it doesn't know in any order, which
         # fails if one jumps to another.
         Chain("answers ", outgoing_rules, Hook.POSTROUTING, _LATE_PRIORITY),
         Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
         Chain(_OWN_ADDRESS_CHAIN, [accept_if_copy, *_list_own_address_rules(pinned)]),
         Chain(_IF_COPY_CHAIN, []),
+        # A rollback to 1.0.0 needs this. It would add the chain in the transaction in which it adopts a table that has
+        # lost its socket, which the kernel refuses (`nf_tables_addchain`).
+        Chain("forged_sources", [], Hook.PREROUTING, -450),
     ]
     return nft.add_twins(chains)
 
