@@ -97,9 +97,13 @@ def test_the_services_of_the_quadlets_restart_and_leave_the_mesh_when_they_stop(
     lab_and_member: tuple[Lab, Node], machine: Machine
 ) -> None:
     """A new agent keeps the helper with its tunnels. A killed container is started again, and the next helper takes
-    over the tunnels. If the pod stops, the node leaves the mesh."""
+    over the tunnels. If the pod stops, the node leaves the mesh, and the other's name stays, but leads nowhere."""
     node = lab_and_member[1]
     machine.run_ok("systemctl", "start", "wesher-pod")
+    journal = ("journalctl", "--unit", "wesher-helper")
+    until(lambda: "add WESHER_OVERLAY_NET" in machine.run_ok(*journal), 30, "the helper asks for an overlay net")
+    machine.run_ok("sh", "-c", "echo WESHER_OVERLAY_NET=10.0.0.0/8 >>/etc/wesher/environment")
+    machine.run_ok("systemctl", "restart", "wesher-pod")
     await_mesh(machine, node, "a start")
     texts = [machine.run_ok("systemctl", "show", "-P", "StatusText", unit).strip() for unit in UNITS[1:]]
     assert texts[0] == "serving the agent"
@@ -121,6 +125,7 @@ def test_the_services_of_the_quadlets_restart_and_leave_the_mesh_when_they_stop(
         machine.run_ok("systemctl", "stop", "wesher-pod")
         until(lambda: states(node)["node1"] == "left", 10, f"stop {number} is a leave")
         assert [machine.run("systemctl", "is-active", unit).out.strip() for unit in UNITS] == ["inactive"] * 3
-        assert "managed automatically" not in machine.run_ok("cat", "/etc/hosts")
+        address = machine.run_ok("getent", "hosts", node.name).split()[0]
+        assert "No route to host" in machine.run("ip", "route", "get", address).err
         machine.run_ok("systemctl", "start", "wesher-pod")
         await_mesh(machine, node, f"start {number} after it")
