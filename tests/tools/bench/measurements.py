@@ -154,7 +154,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int, rounds: int) -> d
         ),
         "record": Measurement(
             is_ours,
-            [partial(measure_record_cost, rounds=40), partial(measure_record_search, size=200)],
+            [partial(measure_record_cost, rounds=200), partial(measure_record_search, size=200)],
             [partial(measure_record_search, size=8)],
         ),
         "team": Measurement(
