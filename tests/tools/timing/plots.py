@@ -40,11 +40,11 @@ STYLE: Final = {
 PROFILES: Final = {
     "mesh": ("mesh", COLOURS["mesh"]),
     "lan": ("lan", COLOURS["lan"]),
-    f"{FASTER} suspicion_mult=4": ("mesh at first", "#8172c3"),
+    f"{FASTER} suspicion_mult=4": ("mesh, 2 s suspicion", "#8172c3"),
 }
 PANELS: Final = {
-    "false_deaths": "deaths of members that are well",
-    "false_suspicions": "suspicions of members that are well",
+    "false_deaths": "deaths of healthy members",
+    "false_suspicions": "suspicions of healthy members",
     "starved_deaths": "deaths of the starved one",
 }
 
@@ -107,7 +107,7 @@ def by_size(rows: list[Row]) -> Figure:
     found = measure_by_size(rows)
     panels = {
         "seconds until all nodes know": {"arrival": "a new node", "death": "a crash"},
-        "bytes in a second that an idle node sends": {"datagram_bytes": "UDP", "stream_bytes": "TCP"},
+        "bytes per second that an idle node sends": {"datagram_bytes": "UDP", "stream_bytes": "TCP"},
     }
     for axes, (title, lines) in zip(figure.subplots(1, 2), panels.items(), strict=True):
         for (key, label), colour in zip(lines.items(), COLOURS.values(), strict=True):
