@@ -194,8 +194,9 @@ def find_lost_names(machine: SoakMachine, before: Mapping[str, str], releasable:
     return {name: address for name, address in before.items() if name not in names and address not in taken}
 
 
-def list_failed_names(machine: SoakMachine) -> set[str]:
-    return {peer["name"] for peer in status(machine.node).get("peers", ()) if peer["state"] == "failed"}
+def list_missing_names(machine: SoakMachine) -> set[str]:
+    """Return the names of the failed and the stopped nodes, both of which a machine expects back."""
+    return {peer["name"] for peer in status(machine.node).get("peers", ()) if peer["state"] in ("failed", "left")}
 
 
 def find_status_problem(machine: SoakMachine, size: int) -> str:

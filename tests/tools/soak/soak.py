@@ -452,14 +452,14 @@ class Soak:
         return problems
 
     def _forget_former_names(self) -> None:
-        """Follow the advice of `status --check` for the old name of a renamed machine. If no member has accepted its
-        leave, as happens just after a crash or a cut, nothing tells it from a machine that has failed."""
+        """Follow the advice of `status --check` for the old name of a renamed machine. Without an owner, a node has
+        no lasting key, so nothing tells that name from a machine that has failed or is switched off."""
         former_names = {name for machine in self.machines for name in machine.former_names}
         if not former_names:
             return
 
         for machine in self.machines:
-            for name in former_names & mesh_check.list_failed_names(machine):
+            for name in former_names & mesh_check.list_missing_names(machine):
                 for addresses in self._names_seen.values():
                     if address := addresses.get(name):
                         self.releasable.add(address)
