@@ -24,6 +24,11 @@ CHECKED_PROGRAMS: Final = ("agent", "helper", "log process")
 MAX_GROWTH_KB: Final = 1024
 """kB by which the memory of a process may grow between the two quarters."""
 
+MAX_FRAGMENTATION_KB: Final = 1024
+"""kB by which an agent may grow in addition, because the free space in its heap does. An agent that keeps names and
+events for only four minutes grows by 1.6 MB, although its number of objects stays level. tests/sim/test_growth.py
+counts objects, and so finds the leaks that are too small to show here."""
+
 MAX_GROWTH_PER_NAME_KB: Final = 6
 """kB by which an agent may grow for each name that has gone meanwhile. A name takes 0.4 kB in the state file, and 2.5
 kB while the file is written. The allocator and other records of the name need as much again."""
@@ -79,13 +84,15 @@ class Growth:
             return
 
         first, last = self.quarters(after)
-        names = disturbances = 0
+        names = 0
+        allowed_kb: float = MAX_GROWTH_KB
         if self.program == "agent":
             names = sum(first[0].at <= at <= last[-1].at for at in gone)
             disturbances = sum(first[0].at <= at <= last[-1].at for at in events)
+            allowed_kb += MAX_FRAGMENTATION_KB + names * MAX_GROWTH_PER_NAME_KB + disturbances * MAX_GROWTH_PER_EVENT_KB
 
         for what, allowed, unit in (
-            ("rss", MAX_GROWTH_KB + names * MAX_GROWTH_PER_NAME_KB + disturbances * MAX_GROWTH_PER_EVENT_KB, " kB"),
+            ("rss", allowed_kb, " kB"),
             ("descriptors", MAX_NEW_DESCRIPTORS, ""),
         ):
             before = _compute_median(first, what)
