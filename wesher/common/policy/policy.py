@@ -11,11 +11,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, lru_cache
 from itertools import chain
-from typing import Final
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AcceptedSubnet, AccessRule
 from privhelper.rules import matches_name
+from wesher.common.caches import cache_per_node
 from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
 from wesher.common.config.patterns import NameIndex, PatternIndex
@@ -23,8 +23,6 @@ from wesher.common.config.ports import ALL_PORTS, ALL_TRAFFIC, Ports
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
-
-_MAX_REMEMBERED_SOURCES: Final = 4096
 
 
 class _Access:
@@ -214,7 +212,7 @@ class Policy:
         def share(positions: tuple[int, ...]) -> _Access:
             return _Access([self.grants[position] for position in positions])
 
-        @lru_cache(maxsize=_MAX_REMEMBERED_SOURCES)
+        @cache_per_node
         def find(source: Source) -> _Access:
             return share(tuple(self._find_positions(source)))
 
