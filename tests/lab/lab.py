@@ -296,8 +296,10 @@ class Node:
             file.write(content)
 
     def hosts(self) -> bytes:
-        """Return the content of the node's /etc/hosts."""
-        return self.read("/etc/hosts")
+        """Return the content of the node's /etc/hosts, from a single read. The helper may shorten and extend the file
+        at any time, so a second read could begin in the middle of a line."""
+        with (self.inside.root / "etc/hosts").open("rb", buffering=0) as file:
+            return file.read(os.fstat(file.fileno()).st_size + 65536)  # with room for lines that are being added
 
     def write_hosts(self, content: bytes) -> None:
         """Overwrite the node's /etc/hosts in place, as an editor does that keeps the inode."""
