@@ -5,7 +5,6 @@ from __future__ import annotations
 import resource
 import subprocess
 import sys
-import time
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.common.mesh_file.company import HEAD, name_staff, write_company, write_guests, write_section
+from tests.unit.steps import counting_steps
 from wesher.common.config import options
 from wesher.common.config.changes import check_changes
 from wesher.common.config.options import describe_value, format_access_rules, parse_access_rule, parse_access_rules
@@ -149,8 +149,8 @@ def test_a_hostile_input_gets_one_line_within_limits_on_memory_and_time(kind: st
     assert (done.returncode, done.stdout.count("\n"), len(done.stdout) < 600) == (0, 1, True), done.stderr[-500:]
 
 
-def measure_cpu_s(node_count: int) -> float:
-    """Return how long it takes to read and doubt a file whose nodes each have their own rule, address and assertion."""
+def count_steps_to_read(node_count: int) -> int:
+    """Count the steps to read and doubt a file whose nodes each have their own rule, address and assertion."""
     guests = name_staff(node_count // 4)[:999]
     text = HEAD + write_guests(guests)
     for number in range(node_count):
@@ -158,12 +158,12 @@ def measure_cpu_s(node_count: int) -> float:
         address = f"10.70.{number // 250}.{number % 250 + 1}"
         text += write_section(f"n{number}", ssh=f"n{number}", address=address, allow=[rule], must_allow=[rule])
 
-    began = time.process_time()
-    file = parse_mesh_file(text.encode())
-    assert [*file.list_doubts(()), *file.list_idle_assertions(())] == []
-    return time.process_time() - began
+    with counting_steps() as steps:
+        file = parse_mesh_file(text.encode())
+        assert [*file.list_doubts(()), *file.list_idle_assertions(())] == []
+    return steps.count
 
 
 @pytest.mark.full
-def test_reading_a_file_takes_time_in_proportion_to_its_size() -> None:
-    assert measure_cpu_s(4000) < 2 * 8 * measure_cpu_s(500)
+def test_reading_a_file_takes_work_in_proportion_to_its_size() -> None:
+    assert count_steps_to_read(4000) < 2 * 8 * count_steps_to_read(500)
