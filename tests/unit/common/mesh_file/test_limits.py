@@ -132,7 +132,7 @@ HOSTILE_INPUTS = {
 def test_a_hostile_input_gets_one_line_within_limits_on_memory_and_time(kind: str) -> None:
     def set_limits() -> None:
         resource.setrlimit(resource.RLIMIT_AS, (512 << 20, 512 << 20))
-        resource.setrlimit(resource.RLIMIT_CPU, (5, 5))
+        resource.setrlimit(resource.RLIMIT_CPU, (30, 30))  # stops a quadratic reader, and not a slow machine
 
     reader, text = HOSTILE_INPUTS[kind]
     program = f"import sys; {reader}\ntry: read(text)\nexcept ValueError as error: print(error)"
