@@ -14,7 +14,7 @@ from typing import ClassVar
 
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
-from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, peer_keys, pings_by_name
+from tests.lab.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, peer_keys, pings_by_name, status
 from tests.lab.owned_daemons import OWNED, approve
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.table import OURS, REFERENCE, Result
@@ -73,6 +73,7 @@ class Program:
         for node in (server, *laptops):
             self.start(node, *options, *OWNED * has_owner, *(() if node is server else ("--join", server.address)))
             if has_owner:
+                until(partial(status, node), 60, f"{node.name} is up")  # many other meshes may be starting too
                 approve(node, node)
         for node, other in zip(laptops, (*laptops[1:], laptops[0]), strict=True):
             until(lambda n=node: len(managed_names(n)) == len(laptops), 120, f"{node.name} has all peers")
