@@ -80,6 +80,7 @@ _RTN_UNICAST, _RTN_LOCAL = 1, 2  # <linux/rtnetlink.h>
 _TCP_SYN, _TCP_ACK = 2, 16
 _IFNAMSIZ: Final = 16
 _ETHERTYPES: Final = {4: 0x0800, 6: 0x86DD}
+VLAN_ETHERTYPES: Final = (0x8100, 0x88A8)  # 802.1Q and 802.1ad
 
 _ADDRESS_TYPES: Final = {4: 7, 6: 8}
 """ipv4_addr and ipv6_addr. The kernel only stores a set's type, so that nft can print the elements."""
@@ -529,6 +530,11 @@ def match_family(net: Network) -> bytes:
 def match_ethertype(net: Network) -> bytes:
     """meta protocol ip, which takes the place of `match_family` in the family `bridge`"""
     return _match_meta(_META_PROTOCOL, _ETHERTYPES[net.version].to_bytes(2))
+
+
+def match_vlan_tag(ethertype: int) -> bytes:
+    """meta protocol 8021q, which a frame only has if another tag follows the one that Linux has taken off"""
+    return _match_meta(_META_PROTOCOL, ethertype.to_bytes(2))
 
 
 def match_for_other_host() -> bytes:

@@ -21,7 +21,8 @@ needed for replies, because whatever is forwarded is also masqueraded, and so it
 Routes decide which addresses are the mesh's, because the overlay net and the subnets may overlap a local network.
 
 A bridge may lead to containers, to the LAN, or to both, and its name doesn't tell. So a table of the bridge family
-marks each packet according to the port on which it came in.
+marks each packet according to the port on which it came in. One that it hasn't recognised, such as the content of an
+IPsec packet, has no mark and is a stranger's.
 
 The guard also drops a new TCP connection to an accepted subnet that is about to leave outside the tunnels. The routing
 rules (privhelper/subnet_rules.py) let answers onto a local network with the same addresses, and can't tell them from
@@ -62,8 +63,14 @@ _LEAK_PRIORITY: Final = 0  # any will do, because no NAT at this hook changes th
 _INNER_KINDS: Final = ("bridge", "wireguard", "tun")
 """The links that may rightly have a part of an accepted subnet: those of containers, guests and other meshes."""
 
+_FROM_INSIDE_MARK: Final = 1 << 24
+"""The packet came in on the bridge port of a container or virtual machine."""
+
 _FROM_OUTSIDE_MARK: Final = 1 << 26
-"""The packet came in on a bridge port that leads to other hosts."""
+"""The packet came in on a bridge port that leads to other hosts. One that has crossed two bridges can have both marks,
+and then this one counts."""
+
+_ORIGIN_MARKS: Final = _FROM_INSIDE_MARK | _FROM_OUTSIDE_MARK
 
 _PASSING_MARK: Final = 1 << 25
 """The packet is addressed to another machine on the bridge. We only see it if br_netfilter is loaded, as by Docker."""
@@ -126,9 +133,9 @@ def list_chains(guard: Guard, own_addresses: Sequence[Network], *, has_bridge_ta
     ]
     if has_bridge_table:
         # A passing packet keeps its marks, because it may be on its way to another of this host's bridges.
-        has_arrived = _match_bridge_mark(_FROM_OUTSIDE_MARK) + nft.match_without_mark(_PASSING_MARK)
-        unmark = has_arrived + nft.change_mark(_FROM_OUTSIDE_MARK, is_set=False)
-        chains.append(Chain("guard_marks", [unmark], Hook.PREROUTING, _DESTINATION_PRIORITY + 1))
+        unmark = nft.match_without_mark(_PASSING_MARK) + nft.change_mark(_ORIGIN_MARKS, is_set=False)
+        rules = [_match_bridge_mark(origin) + unmark for origin in (_FROM_INSIDE_MARK, _FROM_OUTSIDE_MARK)]
+        chains.append(Chain("guard_marks", rules, Hook.PREROUTING, _DESTINATION_PRIORITY + 1))
     if has_bridge_table and guard.pinned.accept_routes:  # a kernel that refuses that table may not know a link's kind
         go_to_check = nft.match_connection_request() + nft.go_to(_CHECK_LEAK)
         chains.append(Chain(_CHECK_LEAK, list(_list_leak_rules(guard))))
@@ -143,14 +150,17 @@ def list_bridge_chains(guard: Guard, own_addresses: Sequence[Network]) -> list[C
         selection.append(nft.match_ethertype(net) + nft.load_source(net) + nft.compare_network(net))
     for net in _list_destinations(guard.pinned, own_addresses):
         selection.append(nft.match_ethertype(net) + nft.load_destination(net) + nft.compare_network(net))
+    # A frame with stacked tags hides its addresses from us, but Linux may strip them all before the next bridge.
+    selection += map(nft.match_vlan_tag, nft.VLAN_ETHERTYPES)
 
+    mark_as_inside = nft.change_mark(_FROM_INSIDE_MARK, is_set=True)
     mark_as_outside = nft.change_mark(_FROM_OUTSIDE_MARK, is_set=True)
     check_port = [
         nft.change_mark(_PASSING_MARK, is_set=False),
         nft.match_for_other_host() + nft.change_mark(_PASSING_MARK, is_set=True),
-        nft.match_input_group(TRUSTED_GROUP) + nft.accept(),
-        *(nft.match_input_prefix(prefix) + mark_as_outside for prefix in OUTSIDE_PORT_PREFIXES),
-        *(nft.match_input_kind(kind) + nft.accept() for kind in TRUSTED_PORT_KINDS),
+        nft.match_input_group(TRUSTED_GROUP) + mark_as_inside + nft.accept(),
+        *(nft.match_input_prefix(prefix) + mark_as_outside + nft.accept() for prefix in OUTSIDE_PORT_PREFIXES),
+        *(nft.match_input_kind(kind) + mark_as_inside + nft.accept() for kind in TRUSTED_PORT_KINDS),
         mark_as_outside,
     ]
 
@@ -200,8 +210,8 @@ def _list_trust_rules(guard: Guard, *, has_bridge_table: bool) -> Iterator[bytes
 
     yield nft.match_input_group(TRUSTED_GROUP) + nft.accept()
     if has_bridge_table:
-        yield _match_bridge_mark(_FROM_OUTSIDE_MARK) + nft.go_to(_FROM_OUTSIDE)
-        yield nft.match_input_kind("bridge") + nft.accept()
+        yield _match_bridge_mark(_FROM_INSIDE_MARK) + nft.match_without_mark(_FROM_OUTSIDE_MARK) + nft.accept()
+        yield nft.match_input_kind("bridge") + nft.go_to(_FROM_OUTSIDE)
     for _, name in socket.if_nameindex():
         if is_lookalike(name):
             yield nft.match_input(name) + nft.go_to(_FROM_OUTSIDE)
