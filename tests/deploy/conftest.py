@@ -11,7 +11,7 @@ import pytest
 
 from tests.deploy.cloud_init import Cloud, open_cloud
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import DEB, NOW, RUN, Layers, Way, make_releases, make_upgrade_releases
+from tests.deploy.releases import DEB, EARLIER, NOW, OLDEST, RUN, Layers, Way, make_releases, make_upgrade_releases
 from tests.lab.ci import skip_but_in_ci
 
 
@@ -40,8 +40,14 @@ def releases(factory: MachineFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def upgrade_releases(factory: MachineFactory) -> Path:
-    """Like `releases`, with an earlier one to upgrade from."""
-    return make_upgrade_releases(factory)
+    """Like `releases`, with EARLIER to upgrade from."""
+    return make_upgrade_releases(factory, EARLIER)
+
+
+@pytest.fixture(scope="session")
+def oldest_releases(factory: MachineFactory) -> Path:
+    """Like `releases`, with OLDEST to upgrade from."""
+    return make_upgrade_releases(factory, OLDEST)
 
 
 @pytest.fixture

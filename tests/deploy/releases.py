@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -19,9 +20,14 @@ NOW: Final = VERSION
 LATER: Final = "99.0.1"
 """The same code with a higher number."""
 
-EARLIER: Final = "0.9.0"
-EARLIER_COMMIT: Final = "d077ac9e"
-"""The release from which a mesh must be able to upgrade, with a lower number. It needs a clone with its history."""
+EARLIER: Final = "1.0.0"
+"""The release from which a mesh must be able to upgrade."""
+
+OLDEST: Final = "0.9.0"
+"""A build from before the guard, the record of connections and changes in place, with a lower number."""
+
+_COMMITS: Final = {EARLIER: "73a6336b", OLDEST: "d077ac9e"}
+"""Building these needs a clone with its history."""
 
 ROOT: Final = "/opt/wesher"
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.getoutput("uname -m")]
@@ -45,20 +51,20 @@ def make_releases(factory: MachineFactory, formats: tuple[str, ...] = ("run", "d
     return factory.use_cache("+".join(("releases", *formats)), read_files(*SOURCES), fill)
 
 
-def make_upgrade_releases(factory: MachineFactory) -> Path:
-    """Like `make_releases`, with EARLIER too."""
+def make_upgrade_releases(factory: MachineFactory, version: str) -> Path:
+    """Like `make_releases`, with EARLIER or OLDEST too."""
     releases = make_releases(factory)
 
     def build_earlier(output: Path) -> None:
         with tempfile.TemporaryDirectory() as checkout:
-            archive = subprocess.check_output(["git", "archive", EARLIER_COMMIT], cwd=CHECKOUT)
+            archive = subprocess.check_output(["git", "archive", _COMMITS[version]], cwd=CHECKOUT)
             subprocess.run(["tar", "-xC", checkout], input=archive, check=True)
-            build(EARLIER, get_inputs(factory), output, ARCHITECTURE, "run", "deb", checkout=Path(checkout))
+            build(version, get_inputs(factory), output, ARCHITECTURE, "run", "deb", checkout=Path(checkout))
 
-    earlier = factory.use_cache("earlier", EARLIER_COMMIT.encode(), build_earlier)
-    srv = factory.directory("upgrade-releases")
+    earlier = factory.use_cache(f"earlier+{version}", _COMMITS[version].encode(), build_earlier)
+    srv = factory.directory(f"releases-since-{version}")
     subprocess.run(["cp", "--archive", "--link", *releases.iterdir(), srv], check=True)
-    subprocess.run(["cp", "--archive", "--link", earlier, srv / EARLIER], check=True)
+    subprocess.run(["cp", "--archive", "--link", earlier, srv / version], check=True)
     return srv
 
 
@@ -77,7 +83,7 @@ def build(version: str, inputs: Path, output: Path, *targets: str, checkout: Pat
     with tempfile.TemporaryDirectory() as sources:
         subprocess.run(["cp", "--recursive", "--parents", *SOURCES, sources], cwd=checkout, check=True)
         path = Path(sources, "wesher/version.py")
-        path.write_text(path.read_text().replace(f'"{NOW}"', f'"{version}"'))
+        path.write_text(re.sub(r"(?m)^VERSION = .*", f'VERSION = "{version}"', path.read_text()))
         run = partial(subprocess.run, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         command = [f"{sources}/dist/build.sh", "--inputs", inputs, "--output", output, *targets]
         run(["env", "SOURCE_DATE_EPOCH=1700000000", *command])

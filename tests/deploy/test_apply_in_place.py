@@ -15,7 +15,7 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, main_pid, status
-from tests.deploy.releases import EARLIER, RUN, Layers, Way
+from tests.deploy.releases import OLDEST, RUN, Layers, Way
 from tests.deploy.test_owner import Site, open_sites
 from tests.deploy.test_team import Team
 from tests.lab.datagrams import stream_datagrams
@@ -91,12 +91,12 @@ def test_a_hundred_changes_lose_no_permitted_packet_and_let_no_other_through(
         team.site.await_no_complaint("hub1", "web1")
 
 
-def test_nodes_of_the_earlier_release_restart_in_turns(factory: MachineFactory, upgrade_releases: Path) -> None:
-    with factory.machine(upgrade_releases) as machine:
-        assert RUN.install(machine, EARLIER).status == 0
+def test_nodes_of_the_earlier_release_restart_in_turns(factory: MachineFactory, oldest_releases: Path) -> None:
+    with factory.machine(oldest_releases) as machine:
+        assert RUN.install(machine, OLDEST).status == 0
         disk = machine.layer()
 
-    with open_sites(factory, upgrade_releases, lambda _: disk) as make_site:
+    with open_sites(factory, oldest_releases, lambda _: disk) as make_site:
         site = make_site(["hub1", "web1", "db1"], [])
         for machine in (site.laptop, site.servers["web1"]):
             assert RUN.install(machine).status == 0

@@ -18,7 +18,7 @@ import pytest
 
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import connect, main_pid, start_pair, status
-from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
+from tests.deploy.releases import NOW, OLDEST, RUN, Layers, Way
 from tests.deploy.test_owner import open_sites
 from tests.deploy.test_team import Team
 from tests.lab import bound, pages, until
@@ -46,10 +46,10 @@ allow = ["web*:5432"]
 
 
 @pytest.fixture(scope="module")
-def team(factory: MachineFactory, upgrade_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Team]:
-    with open_sites(factory, upgrade_releases, layers) as make_site:
+def team(factory: MachineFactory, oldest_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Team]:
+    with open_sites(factory, oldest_releases, layers) as make_site:
         site = make_site(NODES[:-1], NODES[-1:])
-        assert RUN.install(site.servers["old1"], EARLIER).status == 0
+        assert RUN.install(site.servers["old1"], OLDEST).status == 0
         site.start_mesh(*NODES)
         team = Team(site)
         for name, server in site.servers.items():
@@ -237,7 +237,7 @@ def test_an_upgrade_starts_the_record_and_going_back_leaves_a_gap(team: Team) ->
     assert summarize(answer) == {("web1", 5432, True, 1), ("hub1", 5432, False, 1)}
     assert list_gaps(answer) == {("old1", "unrouted")}, "it admits no guest, and so never saw bob-phone's attempt"
 
-    done = RUN.install(old1, EARLIER)
+    done = RUN.install(old1, OLDEST)
     assert done.status == 0, done
     assert verdicts() == [True, False, False]
     assert is_recording(old1), "the earlier release doesn't know that unit"

@@ -18,7 +18,7 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import EARLIER, RUN
+from tests.deploy.releases import OLDEST, RUN
 from tests.deploy.test_team import PORTS, Team, open_mixed_team
 from tests.lab import bound, until
 from tests.lab.datagrams import open_socket
@@ -101,8 +101,8 @@ def reboot(team: Team, *names: str) -> None:
 
 
 @pytest.fixture
-def team(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Team]:
-    with open_mixed_team(factory, upgrade_releases, RULES, current=["hub1"], earlier=["web1", "db1"]) as opened:
+def team(factory: MachineFactory, oldest_releases: Path) -> Iterator[Team]:
+    with open_mixed_team(factory, oldest_releases, RULES, current=["hub1"], earlier=["web1", "db1"]) as opened:
         yield opened
 
 
@@ -118,7 +118,7 @@ def test_the_life_of_a_loan_under_rules_with_protocols(team: Team) -> None:
     await_rights(team, anna=OPEN_TO_ANNA, carl=OPEN_TO_CARL)
     expire_and_extend(team)
     leave_a_group_and_revoke(team)
-    assert status(team.site.servers["web1"])["version"] == f"{EARLIER}-1"
+    assert status(team.site.servers["web1"])["version"] == f"{OLDEST}-1"
 
 
 def name_protocols(team: Team) -> None:

@@ -20,7 +20,7 @@ import pytest
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import main_pid, status
 from tests.deploy.packages import install_packages
-from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
+from tests.deploy.releases import NOW, OLDEST, RUN, Layers, Way
 from tests.deploy.test_owner import open_sites
 from tests.deploy.test_team import Team
 from tests.lab import Node, pages, until
@@ -72,10 +72,10 @@ class Office:
 
 
 @pytest.fixture
-def office(factory: MachineFactory, upgrade_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Office]:
-    with open_sites(factory, upgrade_releases, layers) as make_site, ExitStack() as stack:
+def office(factory: MachineFactory, oldest_releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Office]:
+    with open_sites(factory, oldest_releases, layers) as make_site, ExitStack() as stack:
         site = make_site(NODES[:3], NODES[3:])
-        assert RUN.install(site.servers["old1"], EARLIER).status == 0
+        assert RUN.install(site.servers["old1"], OLDEST).status == 0
         install_packages(factory, site.servers["hub1"], ["systemd-resolved"])
         site.servers["hub1"].run_ok("sh", "-ec", USE_RESOLVED)
 
@@ -184,7 +184,7 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     assert RUN.install(old, NOW).status == 0
     old.run_ok("wesher", "set", "aliases=wiki=old1,nas=192.168.7.20", "accept-routes=192.168.7.0/24")
     until(lambda: {"web1.mesh", "wiki", "nas"} <= list_written(old), 30, "the upgraded node has further names")
-    assert RUN.install(old, EARLIER).status == 0
+    assert RUN.install(old, OLDEST).status == 0
     until(lambda: list_written(old) == {"hub1", "gw1", "web1"}, 30, "the earlier release has only its own lines")
 
     # While wesher is stopped, the aliases and the domain stay, and lead nowhere.

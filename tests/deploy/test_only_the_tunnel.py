@@ -16,7 +16,7 @@ import pytest
 from tests.deploy import lan
 from tests.deploy.machine import Machine, MachineFactory, differences
 from tests.deploy.mesh import AGENT, HELPER, main_pid, status
-from tests.deploy.releases import DEB, EARLIER, LATER, NOW, RUN, Way
+from tests.deploy.releases import DEB, LATER, NOW, OLDEST, RUN, Way
 from tests.deploy.test_egress import add_drop_in, can_send, check
 from tests.lab import Lab, Node, until
 from tests.lab.eavesdroppers import Eavesdroppers
@@ -64,9 +64,9 @@ class Scene:
 
 
 @pytest.fixture
-def scene(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Scene]:
+def scene(factory: MachineFactory, oldest_releases: Path) -> Iterator[Scene]:
     """Return the machines. The node is a router that has no wesher yet."""
-    with Lab(4) as lab, factory.machine(upgrade_releases) as node:
+    with Lab(4) as lab, factory.machine(oldest_releases) as node:
         _, member, neighbour, desk = lab.nodes  # the node has the name of the first
         lan.plug_in(node, lab, "node")
         desk.inside.ip("link set eth0 down", f"link add office type veth peer name office netns {node.pid}")
@@ -82,7 +82,7 @@ def scene(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Scene]:
 @pytest.mark.parametrize("way", [RUN, DEB], ids=lambda way: way.suffix)
 def test_an_upgrade_asks_which_networks_may_enter_and_a_rollback_leaves_no_guard(scene: Scene, way: Way) -> None:
     node = scene.node
-    scene.install(way, EARLIER)
+    scene.install(way, OLDEST)
     scene.join()
     node.run_ok("nft", "-f", "-", stdin=SITE_TO_SITE)
     member = scene.members_address
@@ -105,7 +105,7 @@ def test_an_upgrade_asks_which_networks_may_enter_and_a_rollback_leaves_no_guard
     node.run_ok("nft", "-f", "-", stdin=SITE_TO_SITE)
     assert not scene.desk.ping(member)
 
-    scene.install(way, EARLIER)
+    scene.install(way, OLDEST)
     until(partial(scene.desk.ping, member), 30, "the earlier release lets the office in as before")
 
 

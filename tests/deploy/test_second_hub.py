@@ -16,7 +16,7 @@ import pytest
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import EARLIER, RUN
+from tests.deploy.releases import OLDEST, RUN
 from tests.deploy.test_team import Team, open_mixed_team
 from tests.lab import pages, until
 from tests.lab.guests import LINK, look_up
@@ -86,8 +86,8 @@ class Office(Team):
 
 
 @pytest.fixture
-def office(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Office]:
-    with open_mixed_team(factory, upgrade_releases, RULES, current=HUBS, earlier=["web1", "db1"]) as team:
+def office(factory: MachineFactory, oldest_releases: Path) -> Iterator[Office]:
+    with open_mixed_team(factory, oldest_releases, RULES, current=HUBS, earlier=["web1", "db1"]) as team:
         yield Office(team.site, team.pids, team.addresses)
 
 
@@ -96,7 +96,7 @@ def test_the_life_of_guests_with_two_hubs(office: Office) -> None:
     lose_a_hub_and_reboot(office)
     expire_and_extend(office)
     revoke(office)
-    assert status(office.site.servers["db1"])["version"] == f"{EARLIER}-1"
+    assert status(office.site.servers["db1"])["version"] == f"{OLDEST}-1"
 
 
 def add_guests(office: Office) -> None:
