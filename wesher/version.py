@@ -3,4 +3,4 @@
 In a release, dist/build.sh appends the build number, as in 1.0.0-2, since that may be all that a security fix changes.
 """
 
-VERSION = "1.0.0"
+VERSION = "1.1.0"
