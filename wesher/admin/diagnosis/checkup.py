@@ -38,7 +38,7 @@ from wesher.common.wording.text import (
 from wesher.gateway.guests import read_link
 from wesher.launcher.name_removals import find_repeated_removals
 from wesher.launcher.split_dns import find_missing_split_dns
-from wesher.launcher.wireguard.overlaps import find_diverted_subnets
+from wesher.launcher.wireguard.overlaps import find_diverted_own_addresses, find_diverted_subnets
 
 
 class Checkup(NamedTuple):
@@ -137,6 +137,7 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
     problems += map(str, find_bad_settings_file(interface))
     problems += _find_guest_problems(Instance(service.partition("@")[2]))
     for inspect in (
+        find_diverted_own_addresses,
         find_diverted_subnets,
         find_blocking_failure,
         find_gap_in_guard,

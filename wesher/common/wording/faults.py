@@ -433,6 +433,10 @@ class Fault(Enum):
     FIREWALL_CLOSED = "this host's firewall closes {ports}", "{open_ports}"
     OTHER_ROUTE = ("{address} is not routed through {interface}: {path}",
         "remove the conflicting route or rule shown by `ip route get {address}`")
+    OWN_ADDRESS_DIVERTED = (
+        "packets for this host's own address {address} don't arrive, because another routing rule comes before the "
+        "one for the table `local`",
+        "run: sudo ip -{version} rule add pref 0 to {address} lookup local")
     RULE_IN_FRONT = (
         "mesh traffic is bypassing {interface} because another program's routing rule takes precedence over wesher's",
         "give that rule a priority number above 100, or remove it: ip -{version} rule del pref {number}")
