@@ -24,6 +24,9 @@ and otherwise in a table that only the exempt packets take.
 Another VPN may keep its routes in a table of its own, which the kernel consults before the main table. Our *routing
 rule* comes earlier still: for overlay addresses, the main table's host routes decide first, and the other VPN keeps the
 rest. Our rules stay as long as the blocking routes do, and their `suppress_ifgroup` marks which instance made them.
+
+The kernel's rule for the host's own addresses normally comes first, but Cilium moves it to priority 100, and ifupdown2
+to 32765 once there is a VRF. So our first rules repeat it, for the overlay net and the accepted subnets.
 """
 
 import errno
@@ -234,15 +237,19 @@ class Routes:
         return faults
 
     def place_rule(self) -> bool:
-        """Give the overlay net's rule the priority that `_choose_rule_priority` picks, and delete it at any other.
-        Return whether the rule had to be added or moved.
+        """Give the overlay net's rules the priorities that follow from `_choose_rule_priority`, and delete them at any
+        other. Return whether one had to be added or moved.
 
         Whenever another program adds a rule without a priority, the kernel puts it in front of ours. So ours may have
         to move more than once.
         """
         rules = self._read_rules()
         present = [rule for rule in rules.own if rt.destination(rule) == self._pinned.overlay_net]
-        return self._replace_rules(present, [self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(rules.priority))])
+        wanted = [
+            self._encode_step(subnet_rules.keep_local(self._pinned.overlay_net), rules.priority),
+            self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(rules.priority)),
+        ]
+        return self._replace_rules(present, wanted)
 
     def place_subnet_rules(self, *, is_followed: bool) -> None:
         """Do the same for the rules of the accepted subnets. `subnet_rules.list_rules` explains `is_followed`.
@@ -263,11 +270,8 @@ class Routes:
         local = self._local._replace(internal=(*self._local.internal, *smaller_nets))
 
         listed = subnet_rules.list_rules(self._pinned, local, self.assigned, self._agent_uid, is_followed=is_followed)
-        wanted = []
-        for rule in sorted(dict.fromkeys(listed), key=lambda rule: rule.step):
-            priority = rules.priority - subnet_rules.PRIORITY_COUNT + rule.step
-            wanted.append(rule.encode() + self._rule_marks + attribute(rt.RTA_PRIORITY, u32(priority)))
-        self._replace_rules(present, wanted)
+        in_order = sorted(dict.fromkeys(listed), key=lambda rule: rule.step)
+        self._replace_rules(present, [self._encode_step(rule, rules.priority) for rule in in_order])
 
     def _read_rules(self) -> _Rules:
         own_rules = []
@@ -425,6 +429,10 @@ class Routes:
     def _encode_direct(self, direct: DirectRoute) -> bytes:
         route = _encode_link_route(direct.to, rt.PROTOCOL_KERNEL, direct.link, DIRECT_METRIC)
         return route + attribute(rt.RTA_TABLE, u32(direct.table)) + self._instance_metrics
+
+    def _encode_step(self, rule: subnet_rules.Rule, overlay_priority: int) -> bytes:
+        priority = overlay_priority - subnet_rules.PRIORITY_COUNT + rule.step
+        return rule.encode() + self._rule_marks + attribute(rt.RTA_PRIORITY, u32(priority))
 
     def _encode_rule(self) -> bytes:
         """Return the overlay net's rule, still without a priority."""

@@ -1,8 +1,9 @@
 """The routing rules that keep an accepted subnet in the tunnel, whatever the host's networks and other VPNs say.
 
 In the main table, any network or route from a DHCP server can outrank ours. So the subnet's two routes (routes.py) are
-repeated in SUBNET_TABLE, which nobody else writes to, and rules with four consecutive priorities decide:
+repeated in SUBNET_TABLE, which nobody else writes to, and rules with five consecutive priorities decide:
 
+    0. The host's own addresses stay local.
     1. What this node sends from its overlay address takes SUBNET_TABLE.
     2. *Exemptions* let a few packets onto a local network that is wider than the subnet, through DIRECT_TABLE.
     3. They do the same for any other local network that overlaps the subnet, through the main table.
@@ -30,8 +31,8 @@ from privhelper.host_networks import DIRECT_TABLE, SUBNET_TABLE, LocalNetworks
 from privhelper.netlink import FAMILY, attribute, u32
 from privhelper.options import Pinned, intersect
 
-PRIORITY_COUNT: Final = 4
-_OWN_SOURCE, _WIDER_EXEMPTION, _EXEMPTION, _REMAINDER = range(PRIORITY_COUNT)
+PRIORITY_COUNT: Final = 5
+_LOCAL, _OWN_SOURCE, _WIDER_EXEMPTION, _EXEMPTION, _REMAINDER = range(PRIORITY_COUNT)
 
 Ports = tuple[int, int]  # the first and the last
 
@@ -82,6 +83,11 @@ class Rule(NamedTuple):
         return body
 
 
+def keep_local(network: Network) -> Rule:
+    """Return the rule that delivers packets for the host's own addresses in `network`."""
+    return Rule(network, rt.LOCAL_TABLE, _LOCAL)
+
+
 def list_rules(
     pinned: Pinned, local: LocalNetworks, own_address: Address | None, agent_uid: int | None, *, is_followed: bool
 ) -> Iterator[Rule]:
@@ -93,6 +99,7 @@ def list_rules(
         if subnet in pinned.inside_parts:
             continue
 
+        yield keep_local(subnet)
         yield Rule(subnet, SUBNET_TABLE, _REMAINDER)
         if own_address is not None and own_address.version == subnet.version:
             yield Rule(subnet, SUBNET_TABLE, _OWN_SOURCE, source=rt.as_network(own_address))

@@ -31,6 +31,7 @@ from privhelper.resolvers import parse_resolv_conf
 from privhelper.routes import TUNNEL_METRIC, Routes
 from privhelper.rtnetlink import DELETE_ROUTE, DELETE_RULE, NEW_ADDRESS, NEW_ROUTE, NEW_RULE, HostLink
 from privhelper.rules import PeerVerdict, Surroundings, is_local_address
+from privhelper.subnet_rules import PRIORITY_COUNT
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.machine import NamespaceMachine
 from tests.lab import until
@@ -823,7 +824,7 @@ def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
         assert [] == repair(link, own, [peer])
         ip(family, "rule", "del", *rule)
         assert ["routing rule"] == repair(link, own, [peer])
-        assert [100] == [row["priority"] for row in ip(family, "rule") if row["priority"] < 5270 and row["priority"]]
+        assert [100 - PRIORITY_COUNT, 100] == [rule["priority"] for rule in ip(family, "rule")][1:3]
     link.delete()
     assert {None} == set(map(get_outgoing_link, (peer, gone)))
     link.unblock_all()

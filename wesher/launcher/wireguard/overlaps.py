@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import closing
+from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
@@ -90,6 +91,26 @@ def find_diverted_subnets(interface: str) -> list[Diagnosis]:
                 path = f"packets leave through {exit_name}"
                 faults.append(Fault.OTHER_ROUTE(address=address, interface=interface, path=path))
                 break
+    return faults
+
+
+def find_diverted_own_addresses(interface: str) -> list[Diagnosis]:
+    """Return a fault for the overlay address, and for each address of this host in an accepted subnet, unless the
+    kernel delivers its packets to this host. Raises OSError."""
+    subnets = SubnetSettings.of_helper(interface).accepted
+    host = _read_host(ip_network("0.0.0.0/32"))  # the routes that deliver to this host are always among its routes
+    tunnels = {link.index for link in host.links if link.name == interface}
+    in_local_table = {route.destination for route in host.routes if route.table == rtnetlink.LOCAL_TABLE}
+
+    faults = []
+    with closing(open_rtnetlink()) as routing:
+        for address in host.addresses:
+            is_affected = address.index in tunnels or covers(subnets, address.local)
+            if not is_affected or as_network(address.local) not in in_local_table:  # as in a VRF
+                continue
+            route = routing.ask(rtnetlink.GET_ROUTE, rtnetlink.encode_route(address.local))
+            if route is None or rtnetlink.route_type(route) not in rtnetlink.OF_THIS_HOST:
+                faults.append(Fault.OWN_ADDRESS_DIVERTED(address=address.local, version=address.local.version))
     return faults
 
 
