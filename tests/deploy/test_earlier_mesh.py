@@ -14,11 +14,12 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.deploy.machine import MachineFactory
+from tests.deploy.machine import Machine, MachineFactory, Snapshot, differences
 from tests.deploy.mesh import status
-from tests.deploy.releases import EARLIER, NOW, RUN
+from tests.deploy.releases import EARLIER, NOW, ROOT, RUN
 from tests.deploy.test_owner import open_sites
 from tests.deploy.test_team import NAS, NODES, WEBSITE, Team
+from tests.deploy.test_upgrade import DROP_IN, IN_4_S, STATE
 from tests.lab import bound, until
 from tests.lab.datagrams import open_socket
 from tests.lab.guests import look_up
@@ -158,3 +159,30 @@ def test_a_canary_goes_first_and_no_path_changes_at_any_step(team: Team) -> None
     team.run("wesher-owner apply --yes")
     assert_works(team, upgraded=NODES)
     team.run("wesher-owner plan; wesher-owner status")
+
+
+def describe_host(machine: Machine) -> tuple[Snapshot, list[str]]:
+    """Return the files apart from the node's state, and the routing rules, firewall tables and units in force."""
+    tables = "nft list tables | sed -E 's/[0-9]{2,}//'"  # an owned table has its socket's number in its name
+    units = "systemctl list-units --plain --no-legend --state=active,failed 'wesher*' | awk '{ print $1, $3 }'"
+    lines = machine.run_ok("sh", "-ec", f"ip rule; {tables}; {units}").splitlines()
+    return machine.snapshot(*STATE, "/var/lib/wesher.connections", "/etc/hosts"), sorted(lines)
+
+
+def test_a_failed_upgrade_goes_back_to_the_earlier_release_with_every_path(team: Team) -> None:
+    """This release runs for some seconds on a node, a hub and a gateway, and then its agent crashes."""
+    team.run(f"sh {RUN.locate()}")
+    crash = f"! readlink {ROOT}/current | grep -qF {NOW} || {IN_4_S} kill -KILL $MAINPID"
+    for name, server in team.site.servers.items():
+        server.write(DROP_IN, f"[Service]\nExecStartPost=+sh -c '{crash}'\n")
+        files, in_force = describe_host(server)
+
+        done = team.attempt(f"wesher-owner upgrade {name} {RUN.locate()}")
+        assert (done.status, "does not keep running" in done.out) == (1, True)
+        assert f"{EARLIER}-1 was restored\n" in done.out
+
+        files_now, in_force_now = describe_host(server)
+        assert (differences(files, files_now), in_force_now) == ({}, in_force)
+
+    assert_works(team, upgraded=())
+    team.run("wesher-owner connections --since 10m --to web1 --from bob-phone | grep admitted")

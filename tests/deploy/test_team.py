@@ -360,6 +360,27 @@ def test_a_guest_and_a_port_are_closed_although_the_agents_hang(team: Team) -> N
     team.assert_settled()
 
 
+def test_a_guest_is_revoked_while_its_hub_is_off(team: Team) -> None:
+    """The other nodes shut it out at once, so the hub can't let it back in to them when it returns."""
+    team.add("bob-watch")
+    assert team.scan("bob-watch") == ONLY_WEB
+
+    team.site.lan.lan.ip("link set hub1 down")
+    done = team.attempt("wesher-owner revoke bob-watch --yes")
+    assert (done.status, "because hub1 has not confirmed" in done.out) == (1, True)
+
+    team.reboot("hub1")
+    team.add_host("website", WEBSITE, "hub1")
+    until(partial(_reaches_exactly, team, "anna-mac", OPEN["anna-mac"]), 60, "the other guests are back")
+    until(lambda: team.devices["bob-watch"].ping(team.addresses["hub1"]), 60, "the hub still serves the guest")
+    assert team.scan("bob-watch") == set()
+    assert "revocation of bob-watch" in team.attempt("wesher-owner status").out
+
+    team.run("wesher-owner revoke bob-watch --yes")
+    assert not team.devices["bob-watch"].ping(team.addresses["hub1"])
+    team.assert_settled()
+
+
 def test_an_owner_who_logs_in_as_a_guest_is_not_locked_out(team: Team) -> None:
     laptop, before = team.site.laptop, team.read()
     team.check_out(before.replace('"hub1:5432"]', '"hub1:5432", "anna-pc:22"]'))
