@@ -76,7 +76,7 @@ if ((EUID == 0)); then
   if has_chosen tests/e2e/test_metrics.py; then unpack prometheus; fi
   if has_chosen tests/e2e/test_port_443.py; then unpack nginx; unpack libnginx-mod-stream; fi
   if has_chosen tests/e2e/test_other_distributions.py; then unpack busybox; unpack rust-coreutils; fi
-  if has_chosen tests/deploy; then install_ansible; fi
+  if has_chosen tests/deploy/test_fleets.py || has_chosen tests/deploy/test_versions.py; then install_ansible; fi
   if has_chosen tests/deploy/test_workflow.py; then install_from_conda actionlint actionlint shellcheck; fi
   if has_chosen tests/kubernetes || has_chosen tests/deploy/test_kubernetes.py; then install_kubernetes; fi
 fi

@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Every worker collects the tests for itself, so don't import files only to discard their tests."""
-    is_useless = config.getoption("level") == "quick" and not levels.may_have_quick_tests(collection_path)
+    is_useless = config.getoption("level") == "quick" and not levels.may_have_tests(collection_path, "quick")
     return is_useless or None  # False would overrule --ignore
 
 

@@ -55,10 +55,10 @@ def get_level(file: Path, markers: Collection[str]) -> str | None:
 
 
 @functools.cache
-def may_have_quick_tests(path: Path) -> bool:
-    """Judge a file or directory by its text, which is much faster than importing it. A `quick` marker therefore has
+def may_have_tests(path: Path, level: str) -> bool:
+    """Judge a file or directory by its text, which is much faster than importing it. A level's marker therefore has
     to be in the test's own file."""
-    if DIRECTORIES.get(get_directory(path), "quick") == "quick":  # in an unknown one, a stray test must be noticed
+    if DIRECTORIES.get(get_directory(path), level) == level:  # in an unknown one, a stray test must be noticed
         return True
     files = path.rglob("test_*.py") if path.is_dir() else [path]
-    return any(b"mark.quick" in file.read_bytes() for file in files)
+    return any(f"mark.{level}" in file.read_text() for file in files)

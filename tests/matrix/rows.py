@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -11,7 +10,8 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from tests.deploy.releases import SOURCES, read_files
+from tests.ci.inputs import hash_inputs
+from tests.ci.parts import CHECKOUT, PARTS
 from tests.matrix.checks import HEAL_S
 from tests.matrix.events import EVENTS, MESH_EVENTS
 from tests.matrix.guides import GUIDES
@@ -55,12 +55,11 @@ class Result:
 class Results:
     """A directory with a result and a log for each row that has run.
 
-    Its name is a fingerprint of the product, the documents and the matrix, so any change to them starts afresh.
+    Its name is a fingerprint of the files that the matrix uses, so any change to them starts afresh.
     """
 
     def __init__(self) -> None:
-        inputs = read_files(*SOURCES, "README.md", "docs", "tests/matrix", "tests/lab", "tests/deploy")
-        self.directory = CACHE / hashlib.sha256(inputs).hexdigest()[:16]
+        self.directory = CACHE / hash_inputs(CHECKOUT, PARTS["matrix"].list_modules(CHECKOUT))
         self.directory.mkdir(parents=True, exist_ok=True)
 
     def get_log_path(self, row: Row) -> Path:

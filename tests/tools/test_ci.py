@@ -96,6 +96,40 @@ def test_a_pass_does_not_count_for_other_files(checkout: Path, change: str) -> N
     assert run(checkout, {"a"}, a="true") == (True, ["a"])
 
 
+@pytest.mark.parametrize(
+    ("file", "voided"),
+    [
+        ("docs/guides/phones.md", ["phones", "everything"]),
+        ("docs/metrics.md", ["metrics", "everything"]),
+        ("docs/other.md", ["everything"]),
+        ("tests/e2e/test_phones.py", ["phones", "everything"]),
+        ("tests/e2e/test_shared.py", ["metrics", "everything"]),
+        ("tests/lab/lab.py", ["phones", "metrics", "everything"]),
+    ],
+)
+def test_a_change_only_voids_the_parts_that_use_the_file(checkout: Path, file: str, voided: list[str]) -> None:
+    contents = {
+        "tests/e2e/test_phones.py": "from tests.lab import pages\npages.PHONES.read()",
+        "tests/e2e/test_metrics.py": "from tests.e2e import (\n    test_shared,\n)",
+        "tests/e2e/test_shared.py": 'PAGE = ROOT / "docs" / "metrics.md"',
+        **dict.fromkeys(("docs/guides/phones.md", "docs/metrics.md", "docs/other.md"), "# A page"),
+    }
+    for name, text in contents.items():
+        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+        (checkout / name).write_text(text)
+    log = checkout.parent / "log"
+    parts = {
+        name: Part([f"echo {name} >>{log}"], repeats=[f"tests/e2e/test_{name}.py"]) for name in ("phones", "metrics")
+    }
+    parts["everything"] = Part([f"echo everything >>{log}"])
+    assert run_parts(parts, parts, checkout, checkout.parent / "cache")
+
+    log.write_text("")
+    (checkout / file).write_text("# changed\n" + (checkout / file).read_text())
+    assert run_parts(parts, parts, checkout, checkout.parent / "cache")
+    assert log.read_text().split() == voided
+
+
 def test_a_pass_does_not_count_if_the_files_have_changed_meanwhile(checkout: Path) -> None:
     run(checkout, {"a"}, a="touch new")
     (checkout / "new").unlink()
