@@ -578,6 +578,9 @@ class Fault(Enum):
         "choose another PORT and open it for TCP and UDP; on every node, log in from outside the mesh and "
         "[--cluster-port PORT]; then restart Docker (/usr/share/doc/wesher/docs/reference/neighbours.md)")
     BAD_SETTINGS_FILE = ("no change in the settings file takes effect, because of {mistake}", "then [restart]")
+    BAD_KEY_FILE = ("the key file does not take effect: {mistake}", "correct it, and then [restart]")
+    SETTINGS_NOT_IN_FORCE = ("{path} has changes that are not in force: {names}", "[restart]")
+    SETTINGS_WITHHELD = ("this node does not run with the settings that root has written", "run: sudo wesher status")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
         "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
     FEW_ANSWERS = ("this node is receiving too few replies (health score {number})",
