@@ -144,6 +144,9 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     (tmp_path / "site.yml").write_text(playbook.replace("overlay:17946", "overlay:17947"))
     assert play(NOW)[1] == [1, 1, 1]
     assert all(":17947" in machine.run_ok("ss", "--listening", "--tcp", "--numeric") for machine in fleet.values())
+    fleet["web2"].run_ok("sh", "-c", "echo WESHER_MTU=1300 >>/etc/default/wesher")
+    assert play(NOW)[1] == [0, 0, 1], "an edit comes into force along with the options"
+    assert "mtu 1300" in fleet["web2"].run_ok("ip", "link", "show", "wgoverlay")
     assert play(LATER)[1] == [2, 2, 2]  # the copy and the installation
     assert {machine.run_ok("wesher", "--version").strip() for machine in fleet.values()} == {f"v{LATER}-1"}
     assert_mesh(fleet)

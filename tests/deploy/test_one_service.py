@@ -89,7 +89,8 @@ def test_the_helper_outlives_a_crash_a_plain_restart_and_a_mistake_in_the_settin
     apply(machine, "WESHER_RETAIN_FAILED=60")
 
     machine.write("/etc/default/wesher", "WESHER_MTU=large\n")
-    machine.run_ok("systemctl", "restart", "wesher")  # with the last good settings
+    assert machine.run("systemctl", "restart", "wesher").status != 0
+    until(lambda: is_active(machine, AGENT), 20, "the agent runs with the last good settings")
     assert main_pid(machine, HELPER) == helper
 
 

@@ -85,7 +85,8 @@ def listen_as_nobody(machine: Machine, address: str, port: int) -> None:
             "echo WESHER_CLUSTER_PORT=7947 >>/etc/default/wesher; systemctl restart wesher-443", 7947, id="edited port"
         ),
         pytest.param(
-            "systemctl stop wesher; echo WESHER_ALLOW=no-owner >>/etc/default/wesher; ! systemctl start wesher",
+            "systemctl stop wesher; rm /etc/default/wesher.last-good; echo WESHER_ALLOW=no-owner >>/etc/default/wesher;"
+            "! systemctl start wesher",
             7946,
             id="failing",
         ),

@@ -57,6 +57,11 @@ def start(machine: Machine) -> None:
     machine.run_ok("systemctl", "enable", "--now", "wesher")
 
 
+def restart_with_mistake(machine: Machine, *other_units: str) -> None:
+    assert machine.run("systemctl", "restart", *other_units, AGENT).status != 0
+    until(lambda: machine.run("systemctl", "is-active", AGENT).status == 0, 20, "the agent runs all the same")
+
+
 def list_rules(machine: Machine) -> str:
     return machine.run_ok("nft", "list", "ruleset")
 
@@ -85,13 +90,13 @@ def test_a_mistake_is_named_and_the_last_good_rules_stay_in_force(fresh: Machine
         changed = fresh.run("wesher", "set", "mtu=1300")
         assert (changed.status, finding["text"] in changed.err) == (1, True)
 
-        fresh.run_ok("systemctl", "restart", HELPER, AGENT)
+        restart_with_mistake(fresh, HELPER)
         assert_has_last_good_settings(fresh)
 
     fresh.run_ok("wesher", "set", "allow=web*:443")
     assert "@ports_443" in list_rules(fresh), "it replaces an invalid value"
     edit(fresh, MISTAKES[0])
-    fresh.run_ok("systemctl", "restart", AGENT)
+    restart_with_mistake(fresh)
     assert "@ports_443" in list_rules(fresh)
 
     (line,) = (line for line in check_status(fresh).split(SETTINGS) if "line 7" in line)
@@ -139,7 +144,7 @@ def test_the_last_good_settings_outlast_a_power_cut_and_a_full_disk(factory: Mac
         edit(rebooted, "WESHER_ALLOW=web*:443")
         rebooted.run_ok("systemctl", "restart", AGENT)
         edit(rebooted, MISTAKES[0])
-        rebooted.run_ok("systemctl", "restart", AGENT)
+        restart_with_mistake(rebooted)
         assert ("@ports_443" in list_rules(rebooted), "@ports_5432" in list_rules(rebooted)) == (True, False)
 
 
@@ -152,12 +157,14 @@ def test_a_second_mesh_without_good_settings_does_not_start_until_the_file_is_co
         machine.run("timeout", "5", "systemctl", "start", unit)
         assert f"{SETTINGS}-lab, line 4: " in machine.run_ok("journalctl", "--unit", unit)
         assert main_pid(machine, unit) == 0
+    until(lambda: "wesher-settings@lab" in machine.run_ok("systemctl", "--failed"), 30, "systemd lists a failure")
     assert machine.run("ip", "link", "show", "lab").status != 0
     assert machine.run("wesher", "status", "--check").status == 0, "the first mesh is not affected"
 
     machine.write(f"{SETTINGS}-lab", f"{settings}WESHER_MTU=1300\n")
     until(lambda: machine.run("systemctl", "is-active", "wesher@lab").status == 0, 30, "it starts by itself")
     assert "mtu 1300" in machine.run_ok("ip", "link", "show", "lab")
+    assert "wesher-settings" not in machine.run_ok("systemctl", "--failed")
 
 
 @pytest.mark.parametrize("way", [RUN, DEB, RPM], ids=lambda way: way.suffix)

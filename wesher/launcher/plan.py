@@ -46,7 +46,9 @@ from wesher.common.host.users import (
 )
 from wesher.common.ipc.control_socket import connect_control_socket
 from wesher.common.output import messages
-from wesher.launcher.keys import read_key_file
+from wesher.common.state.file import StateFile
+from wesher.common.state.saved_state import StateError
+from wesher.launcher.keys import BadKeyFile, read_key_file
 from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
@@ -72,7 +74,15 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         no_address_error = ""
 
     pinned = pin_options(options, bind_address)
-    key = read_given_key(options, messages.warn)
+    try:
+        key = read_given_key(options, messages.warn)
+    except BadKeyFile as error:
+        # The units report a mistake in their credential (admin/settings/alarm.py), which must not cut the node off.
+        is_credential = is_service and options.cluster_key_file is None
+        if not is_credential or options.init or not _has_saved_key(options):
+            raise
+        messages.warn(f"using the saved cluster key, because of the {error}")
+        key = None
     if is_in_container() and key is None:
         _check_founder_has_net(options)
     agent, helper = choose_users(options)
@@ -109,6 +119,14 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         split_dns=options.split_dns,
         forward_from=options.forward_from,
     )
+
+
+def _has_saved_key(options: StartOptions) -> bool:
+    try:
+        state = StateFile(locate_state_file(options.state_dir, options.interface)).load()
+    except StateError:
+        return False
+    return state is not None and state.cluster_key is not None
 
 
 def _check_founder_has_net(options: StartOptions) -> None:

@@ -12,7 +12,10 @@ from typing import NamedTuple, TypeVar
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.control.public_answers import PublicStatus
+from wesher.admin.diagnosis.host.settings_file import find_bad_settings_file
 from wesher.common.findings import Finding, Severity, warning
+from wesher.common.host.reader import delegate
+from wesher.common.host.root_calls import RootCall
 from wesher.common.wording.advice import update_setup
 from wesher.common.wording.text import (
     abbreviate_list,
@@ -22,18 +25,20 @@ _Status = TypeVar("_Status", NodeStatus, PublicStatus)
 
 
 class Details(NamedTuple):
-    """What the agent doesn't know, or isn't trusted with. The public view only has the `access_rules`.
+    """What the agent doesn't know, or isn't trusted with. The public view has the first and the last.
 
     access_rules    the value of --allow
     admitted        the names of the mesh file's guests to which those rules open a port, as an abbreviated list
     approval        the arguments of wesher-owner with which a second owner can approve this node
     subnets         notes and warnings about accepted subnets that overlap this host's own networks
+    problems        those of `read_settings_problems`
     """
 
     access_rules: str = ""
     admitted: str = ""
     approval: str = ""
     subnets: Sequence[Finding] = ()
+    problems: Sequence[str] = ()
 
 
 def read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
@@ -49,6 +54,15 @@ def read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
 
     update_setup(service=find_helper_service(daemon.interface))
     return _drop_stale_paths(answer.status)
+
+
+def read_settings_problems(daemon: Daemon) -> list[str]:
+    """Return why the node doesn't run with what root has written. Call it before the first query drops root."""
+    return delegate(RootCall.INSPECT_SETTINGS, _describe_settings_faults, daemon.interface)()
+
+
+def _describe_settings_faults(interface: str) -> list[str]:
+    return [str(fault) for fault in find_bad_settings_file(interface)]
 
 
 def _drop_stale_paths(status: _Status) -> _Status:

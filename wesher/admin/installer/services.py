@@ -17,7 +17,7 @@ from wesher.common.host.files import read_text
 from wesher.common.host.programs import ProgramResult, find_program, run_program
 from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
-from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
+from wesher.common.service.instance import BadSettingsFile, Instance
 from wesher.common.service.systemd import (
     BadEnvironmentFile,
     NoUnit,
@@ -39,6 +39,7 @@ _OTHERS: Final = (
     "wesher-hosts*",
     "wesher-mounts*",
     "wesher-rules*",
+    "wesher-settings*",
     "wesher-gateway*",
     "wesher-names*",
     "wesher-connections*",
@@ -105,16 +106,16 @@ def find_mistake_in_settings(units: Iterable[str]) -> str:
     may have been edited since the start, and an older release may have overlooked a mistake."""
     enabled_units = [link.name for link in _find_boot_links("wesher*.service")]
     for unit in filter(_AGENT.fullmatch, dict.fromkeys([*units, *enabled_units])):
-        path = Instance.of_unit(unit).settings_file
+        instance = Instance.of_unit(unit)
         try:
-            read_env_file(path)
+            instance.read_file()
             check_settings(read_service(unit).variables)
         except (BadSettingsFile, BadEnvironmentFile) as error:
             return f"{unit} would refuse its settings: {error}"
         except NoUnit:
             continue
         except ValueError as error:
-            return f"{unit} would not start again ({error}); correct that in {path}"
+            return f"{unit} would not start again ({error}); correct that in {instance.settings_file}"
     return ""
 
 

@@ -24,7 +24,7 @@ from wesher.common.host.files import prepare_file, read_text
 from wesher.common.host.programs import run_program
 from wesher.common.host.users import BadUsers, Credentials, act_as, resolve_agent_user
 from wesher.common.output.messages import CommandError, UserError
-from wesher.common.service.instance import SETTINGS_FILE, read_env_file, read_variables
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, SETTINGS_FILE, read_env_file, read_variables
 from wesher.common.service.systemd import (
     NoUnit,
     Service,
@@ -63,7 +63,7 @@ class InstalledService:
         if not has_systemd():
             raise CommandError(f"this host has no systemd to run the service {name}")
         try:
-            unit = read_service(name, strip_join_settings)
+            unit = read_service(name, strip_join_settings, unchecked=OPTIONS_BY_VARIABLE)  # never the last good ones
             user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
         except (NoUnit, BadUsers) as error:
             raise CommandError(str(error)) from None

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from wesher.admin.settings.new_mesh import choose_new_net, is_founding
 from wesher.common.config.options import DAEMON_OPTIONS, OPTIONS_BY_NAME
 from wesher.common.output.messages import CommandError, UserError
-from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, BadSettingsFile, Instance, read_env_file
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import (
     BadEnvironmentFile,
@@ -63,7 +63,7 @@ def choose_subject(args: Sequence[str]) -> Subject:
     try:
         with suppress(CommandError):  # the administrator's own unit has no settings file of ours
             read_env_file(Instance.of_unit(unit).settings_file)
-        service = read_service(unit)
+        service = read_service(unit, unchecked=OPTIONS_BY_VARIABLE)  # never the last good settings
     except (BadSettingsFile, BadEnvironmentFile) as error:
         raise BadSettings(str(error)) from None
     except NoUnit as error:

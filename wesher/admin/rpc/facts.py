@@ -17,7 +17,13 @@ from wesher.admin.rpc.guests import GuestFacts, gather_guest_facts
 from wesher.admin.rpc.signers import is_signed_by, read_token_key
 from wesher.admin.settings.container import read_container_settings
 from wesher.admin.settings.file import SettingsFile
-from wesher.admin.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
+from wesher.admin.settings.planning import (
+    find_own_name,
+    find_service,
+    get_daemon,
+    is_member,
+    read_present_settings,
+)
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import BY_VARIABLE, list_marked
 from wesher.common.config.settings import Settings
@@ -40,8 +46,8 @@ _LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
 
 
 def read_own_settings(unit: str) -> Settings:
-    """Return the settings of the node that runs as this systemd unit, or of the container that we are in. If their
-    file has a mistake, these are the last good ones, with which the node runs."""
+    """Return the settings of the node that runs as this systemd unit, or of the container that we are in. They are
+    those that it runs with, even if its file has a mistake or has been edited since."""
     if is_in_container():
         return read_container_settings()
 
@@ -52,7 +58,7 @@ def read_own_settings(unit: str) -> Settings:
         service = None  # it was started by hand, and so doesn't have the instance's directories
 
     file = SettingsFile.of_service(unit)
-    settings = read_settings(service, file, file.read_fallback())
+    settings = read_present_settings(service, file, file.read_fallback())
     return {"WESHER_INTERFACE": interface} | settings if interface else settings
 
 

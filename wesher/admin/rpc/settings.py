@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
+from wesher.admin.control.in_force import name_edits, read_in_force
 from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.applying import Outcome, apply_plan
 from wesher.admin.settings.closing import apply_closing, is_closing, review_closing
@@ -20,13 +21,23 @@ from wesher.admin.settings.planning import (
     review_first_rules,
 )
 from wesher.admin.settings.service import undo_abandoned_trial
-from wesher.common.config.changes import BY_VARIABLE, Change, add_resets, check_changes, check_value, list_differences
+from wesher.common.config.changes import (
+    BY_VARIABLE,
+    Change,
+    add_resets,
+    check_changes,
+    check_value,
+    list_differences,
+    list_marked,
+)
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
 from wesher.common.policy.narrowing import only_closes
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Apply, Done, Enrol, GetPlan
+from wesher.common.service.instance import Instance
+from wesher.common.wording.faults import Fault
 
 
 def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
@@ -80,23 +91,34 @@ def apply(unit: str, request: Apply) -> Done:
 
 
 def _plan(unit: str, file: SettingsFile, request: GetPlan) -> SettingsPlan:
-    """Plan the request's change. A mistake in the file stops any change that doesn't correct it, except that closing
-    must always work. That starts from the last good settings, so that no half-finished edit comes into force."""
+    """Plan the request's change. Whatever root has written into the file must not come into force unseen, so a
+    mistake or an edit stops any change that doesn't replace it. But closing must always work, and then starts from the
+    settings in force."""
     values = _read_values(request.values)
     fallback = file.read_fallback()
     if fallback is not None:
         plan = plan_changes(unit, file, {}, values, fallback)
         if plan.changed and only_closes(plan.settings, plan.new_settings):
             return plan
-    return plan_changes(unit, file, {}, values)
+
+    plan = plan_changes(unit, file, {}, values)
+    replaced = add_resets(values, list_marked(file.read()))
+    other_edits = [edit for edit in plan.edits if edit.option.env_var not in replaced]
+    if not other_edits:
+        return plan
+
+    plan = plan_changes(unit, file, {}, values, read_in_force(Instance.of_unit(unit)))
+    if plan.changed and only_closes(plan.settings, plan.new_settings):
+        return plan
+    raise CommandError(str(Fault.SETTINGS_NOT_IN_FORCE(path=file.path, names=name_edits(other_edits))))
 
 
 def _describe_rejection(file: SettingsFile, plan: SettingsPlan) -> tuple[str, ...]:
     if plan.fallback is None:
         return ()
-    text = f"{file.path} has a mistake, so this change starts from the last good settings, and replaces it"
+    text = f"{file.path} is not in force, so this change starts from the last good settings, and replaces it"
     if os.path.lexists(file.path):
-        text += f"; the version with the mistake goes to {file.locate_rejected()}"
+        text += f"; the present version goes to {file.locate_rejected()}"
     return (text,)
 
 

@@ -54,6 +54,8 @@ def apply_plan(
     """
     if not plan.changed:
         file.write(plan.text)
+        if plan.is_running:
+            file.note_in_force()
         return Outcome(f"saved in {file.path}")
 
     if plan.reload is not None:

@@ -63,6 +63,7 @@ def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
     if plan.reload is not None:
         with suppress(ReloadFailed):
             plan.reload.carry_out()
+            file.note_in_force()
             file.end_trial()
             return describe_reload(plan)
 

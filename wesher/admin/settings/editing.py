@@ -8,19 +8,23 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.in_force import name_edits
 from wesher.admin.settings.container import read_container_settings, require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import (
     SettingsPlan,
+    find_edits,
     find_own_name,
     find_service,
     get_daemon,
     is_member,
     plan_changes,
+    read_present_settings,
     read_settings,
 )
 from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.common.config.changes import (
+    BY_VARIABLE,
     add_resets,
     check_changes,
     list_differences,
@@ -31,9 +35,10 @@ from wesher.common.config.settings import Settings
 from wesher.common.host.release import is_in_container
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError, UserError, warn
-from wesher.common.service.instance import OPTIONS_BY_VARIABLE, Instance, read_env_file
+from wesher.common.service.instance import OPTIONS_BY_VARIABLE, Instance, check_env_text, read_env_file
 from wesher.common.service.systemd import NoUnit
 from wesher.common.wording.advice import update_setup
+from wesher.common.wording.faults import Fault
 
 
 def update_setup_for_unit(unit: str) -> None:
@@ -43,13 +48,19 @@ def update_setup_for_unit(unit: str) -> None:
 
 
 def read_settings_in_force(unit: str) -> Settings:
-    """Return the settings of the service or the container. Raises UserError if their file has a mistake."""
+    """Return the settings that the service or the container runs with, or would start with, and warn if the file has
+    others. Raises UserError if it has a mistake."""
     file = SettingsFile.of_service(unit)
     if is_in_container():
         return read_container_settings()
     with _translating_errors(file):
-        read_env_file(file.path)
-        return read_settings(find_service(unit), file)
+        text = read_env_file(file.path)
+        service = find_service(unit)
+        edits = find_edits(service, file, text)
+        if edits:
+            update_setup(service=unit if service else "")
+            warn(str(Fault.SETTINGS_NOT_IN_FORCE(path=file.path, names=name_edits(edits))))
+        return read_present_settings(service, file, fallback=None)
 
 
 def require_container_settings(words: Sequence[str], mesh: MeshFile | None) -> None:
@@ -78,8 +89,18 @@ def plan_edit(
 
     with _translating_errors(file), file.locked(partial(note, "waiting for another `wesher set` to finish")):
         undo_abandoned_trial(unit, file, note)
-        read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE)  # before `+=` and `-=` rely on it
-        settings = read_settings(find_service(unit), file)
+        text = read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE)  # before `+=` and `-=` rely on it
+        service = find_service(unit)
+        settings = read_settings(service, file)
+
+        edits = find_edits(service, file, text)
+        if any(edit.option.env_var not in BY_VARIABLE for edit in edits):  # no trial could undo those
+            check_env_text(file.path, text)
+            update_setup(service=unit if service else "")
+            raise CommandError(str(Fault.SETTINGS_NOT_IN_FORCE(path=file.path, names=name_edits(edits))))
+        if edits:
+            warn(f"this includes the changes in {file.path} that are not in force yet: {name_edits(edits)}")
+
         if mesh is None:
             yield file, plan_changes(unit, file, parse_changes(words, settings.variables))
         else:

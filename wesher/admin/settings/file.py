@@ -4,6 +4,9 @@ During a trial, the previous file is kept under a backup name, and the command h
 means that the command never finished, and whoever finds it restores the file: the guard process if the command was
 killed, or the service's next start after a power cut. A rollback is just a rename, so it works on a full disk.
 
+If root has edited the file since the node has read it, the edit is on trial too. The backup then has the text that is
+in force, and a rollback keeps root's version under another name.
+
 Every start of the service imports this module, so keep its imports light.
 """
 
@@ -17,9 +20,10 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 
+from wesher.admin.control.in_force import list_edits, read_in_force, record_in_force
 from wesher.common.host.files import name_temporary, prepare_file, read_text, sync_directory, umask, write_file
 from wesher.common.output.messages import warn
-from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
+from wesher.common.service.instance import BACKUP_SUFFIX, BadSettingsFile, Instance
 
 
 @contextmanager
@@ -60,7 +64,12 @@ class SettingsFile:
 
     @property
     def backup_path(self) -> str:
-        return f"{self.path}.before-set"
+        return f"{self.path}{BACKUP_SUFFIX}"
+
+    @property
+    def _edited_path(self) -> str:
+        """Where root's own edit of the file is kept during a trial."""
+        return f"{self.path}.rejected-pending"
 
     @property
     def is_on_trial(self) -> bool:
@@ -112,10 +121,24 @@ class SettingsFile:
         self._sync()
 
     def begin_trial(self, text: str) -> None:
-        """Write `text`, but keep the present file for `restore`."""
-        self._replace(self.read())  # creates the file if it is missing
+        """Write `text`, but keep the settings of the running node for `restore`."""
+        present = self.read()
+        self._replace(present)  # creates the file if it is missing
+        with suppress(FileNotFoundError):  # left by a command that was killed before it had changed the file
+            os.unlink(self._edited_path)
+
+        in_force = None
+        if self.instance is not None and list_edits(self.instance, present):
+            in_force = read_in_force(self.instance)
+
         with prepare_file(self.path, text) as replace:
-            os.link(self.path, self.backup_path)
+            if in_force is None:
+                os.link(self.path, self.backup_path)
+            else:
+                os.link(self.path, self._edited_path)
+                info = os.stat(self.path)
+                content = in_force.encode("utf-8", "surrogateescape")
+                write_file(self.backup_path, content, mode=info.st_mode & 0o777, owner=(info.st_uid, info.st_gid))
             self._sync()
             replace()
 
@@ -133,8 +156,25 @@ class SettingsFile:
         """Make the present file final."""
         self._sync()
         self.save_as_last_good()
+
+        rejected_path = ""
+        if os.path.exists(self._edited_path):
+            is_rolled_back = os.path.samefile(self.backup_path, self.path)
+            if is_rolled_back:
+                rejected_path = self.locate_rejected()
+                os.rename(self._edited_path, rejected_path)
+            else:
+                os.unlink(self._edited_path)
         os.unlink(self.backup_path)
         self._sync()
+
+        if rejected_path:
+            warn(f"the edit of {self.path} was undone too, and is kept in {rejected_path}")
+
+    def note_in_force(self) -> None:
+        """Record that the running node has the file's settings, although it hasn't restarted."""
+        if self.instance is not None and os.path.exists(self.instance.in_force_file):
+            record_in_force(self.instance, self.read())
 
     def save_as_last_good(self) -> None:
         """Copy the file, unless it has a mistake. This only warns if it fails, and then leaves no copy rather than an
@@ -143,7 +183,7 @@ class SettingsFile:
             return
         path = self.instance.last_good_file
         try:
-            text = read_env_file(self.instance.settings_file)
+            text = self.instance.read_file()
         except BadSettingsFile:
             return
 

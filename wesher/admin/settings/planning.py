@@ -14,6 +14,7 @@ from privhelper.addressing import Address
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.in_force import list_edits, read_in_force
 from wesher.admin.diagnosis.host.conntrack import find_small_table
 from wesher.admin.settings.access import (
     describe_closed_ports,
@@ -34,6 +35,7 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.names import review_names
 from wesher.common.admission.own_certificate import has_token_certificate
 from wesher.common.config.changes import (
+    BY_VARIABLE,
     SETTABLE,
     Change,
     add_resets,
@@ -54,7 +56,7 @@ from wesher.common.output.messages import CommandError, NeedsForce, UserError
 from wesher.common.policy.grants import FromGuest, FromNode, Source
 from wesher.common.policy.policy import Policy
 from wesher.common.service.instance import OPTIONS_BY_VARIABLE, check_env_text, read_env_file, read_variables
-from wesher.common.service.running_helper import RELOADABLE
+from wesher.common.service.running_helper import RELOADABLE, find_helper
 from wesher.common.service.systemd import (
     Service,
     can_run_services,
@@ -85,16 +87,17 @@ class UnknownConnections(NeedsForce):
 
 class SettingsPlan(NamedTuple):
     service: Service | None
-    settings: Settings  # as they are
+    settings: Settings  # as they are in force
     options: StartOptions  # as they will be
     changes: Sequence[Change]
     text: str  # of the new settings file
-    fallback: str | None = None  # the last good text, if the plan starts from that instead of the file
+    fallback: str | None = None  # an earlier text, if the plan starts from that instead of the file
     reload: Reload | None = None  # if the running helper can take the change without a restart
+    edits: Sequence[Change] = ()  # those that root has made in the file, and that aren't in force
 
     @property
     def is_running(self) -> bool:
-        return self.service is not None and self.service.settings["ActiveState"] not in ("inactive", "failed")
+        return self.service is not None and self.service.is_running
 
     @property
     def changed(self) -> list[str]:
@@ -141,14 +144,17 @@ def plan_changes(
 
     `from_mesh_file` has all the settings that a mesh file gives this node, or is None if no mesh file is being applied.
     A setting that came from an earlier mesh file, and is missing from this one, returns to its default. With a
-    `fallback` from `SettingsFile.read_fallback`, the plan starts from that, and ignores the file.
+    `fallback`, which is an earlier text of the file, the plan starts from that instead.
+
+    The plan compares with what is in force. So it includes any edit of the file that the running node hasn't read.
 
     Raises ValueError for invalid settings, BadSettingsFile for a mistake in `file` that they don't correct, and
     CommandError if the service wouldn't take them from there.
     """
     old_text = read_env_file(file.path, unchecked=OPTIONS_BY_VARIABLE) if fallback is None else fallback
     service = find_service(unit)
-    settings = read_settings(service, file, fallback)
+    settings = read_present_settings(service, file, fallback)
+    edits = find_edits(service, file, old_text)
     if service is not None:  # so that the commands in warnings and errors are for this service
         update_setup(interface=settings.get_text("interface"), service=unit)
 
@@ -165,7 +171,8 @@ def plan_changes(
     if service is not None:
         refuse_overridden(service, file, all_changes)
     check_env_text(file.path, old_text, unchecked=all_changes)
-    options = check_changes(settings.variables, all_changes)
+    new_values = {**{edit.option.env_var: edit.new for edit in edits}, **all_changes}
+    options = check_changes(settings.variables, new_values)
     new_text = mark(apply_changes(old_text, all_changes), new_marked)
     check_env_text(f"{file.path} after this change", new_text)  # a line may have moved up to a backslash
 
@@ -173,15 +180,16 @@ def plan_changes(
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
 
-    # These variables start or stop coming from the mesh file.
-    with_new_origin = set(old_marked).symmetric_difference(new_marked)
+    # The file changes for the variables that start or stop coming from the mesh file, and for an edit that is undone.
+    rewritten = set(old_marked).symmetric_difference(new_marked) | {edit.option.env_var for edit in edits}
     plan = SettingsPlan(
         service=service,
         settings=settings,
         options=options,
-        changes=_list_planned_changes(settings, all_changes, with_new_origin),
+        changes=_list_planned_changes(settings, new_values, rewritten),
         text=new_text,
         fallback=fallback,
+        edits=edits,
     )
     return plan._replace(reload=_find_reload(plan))
 
@@ -195,19 +203,18 @@ def _find_reload(plan: SettingsPlan) -> Reload | None:
 
     helper_unit = plan.service.helper
     words, environment = read_command(helper_unit, unchecked=OPTIONS_BY_VARIABLE if plan.fallback is None else ())
-    changes = {change.option.env_var: change.new for change in plan.changes if change.old != change.new}
-    return plan_reload(helper_unit["Id"].removesuffix(".service"), words, environment | changes)
+    # The file may have an edit that the plan leaves out.
+    new_values = {variable: plan.new_settings.get(variable, "") for variable in BY_VARIABLE}
+    return plan_reload(helper_unit["Id"].removesuffix(".service"), words, environment | new_values)
 
 
-def _list_planned_changes(
-    settings: Settings, values: Mapping[str, str], with_new_origin: Collection[str]
-) -> list[Change]:
-    """Return a Change for each setting that `values` alter, and then one for each that keeps its value, but starts or
-    stops coming from the mesh file. `with_new_origin` are the variables that do so."""
+def _list_planned_changes(settings: Settings, values: Mapping[str, str], rewritten: Collection[str]) -> list[Change]:
+    """Return a Change for each setting that `values` alter, and then one for each of the `rewritten` variables that
+    keeps its value."""
     changes = list_changes(settings.variables, values)
     for option in SETTABLE.values():
         is_listed = any(change.option is option for change in changes)
-        if option.env_var in with_new_origin and not is_listed:
+        if option.env_var in rewritten and not is_listed:
             value = values[option.env_var]
             changes.append(Change(option, old=value, new=value))
     return changes
@@ -413,14 +420,42 @@ def find_service(unit: str) -> Service | None:
     return None
 
 
-def read_settings(service: Service | None, file: SettingsFile, fallback: str | None = None) -> Settings:
-    """Return the settings that systemd passes to the `service`, or if there is none, those in the `file`. They may be
-    invalid, unless the file's `fallback` is passed, which then takes its place."""
+def read_settings(service: Service | None, file: SettingsFile) -> Settings:
+    """Return the settings that the `file` gives the `service`, or if there is none, just those in the file. They may be
+    invalid."""
+    return Settings(read_variables(file.read())) if service is None else service.options
+
+
+def read_present_settings(service: Service | None, file: SettingsFile, fallback: str | None) -> Settings:
+    """Return the settings that the node runs with. For a stopped node, that is `read_settings`, unless there is a
+    `fallback` to take the place of a file with a mistake."""
+    last_good = None if fallback is None else file.read_fallback()
+    text = file.read() if last_good is None else last_good
+    if last_good is None:
+        saved = read_settings(service, file)
+    elif service is None:
+        saved = Settings(read_variables(last_good))
+    else:
+        saved = read_service(service.settings["Id"]).options
+
+    variables = dict(saved)
+    for edit in find_edits(service, file, text):
+        variables.pop(edit.option.env_var, None)
+        if edit.old:
+            variables[edit.option.env_var] = edit.old
+    return Settings(variables)
+
+
+def find_edits(service: Service | None, file: SettingsFile, text: str) -> list[Change]:
+    """Return how the `text` of the file differs from what the node runs with, or nothing if it isn't running."""
+    if file.instance is None:
+        return []
     if service is None:
-        return Settings(read_variables(file.read() if fallback is None else fallback))
-    if fallback is not None:
-        return read_service(service.settings["Id"]).options
-    return service.options
+        in_force = Settings(read_variables(read_in_force(file.instance) or ""))
+        is_running = find_helper(in_force.get_text("interface")) is not None
+    else:
+        is_running = service.is_running
+    return list_edits(file.instance, text) if is_running else []
 
 
 def refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:

@@ -31,4 +31,5 @@ def change_in_place(unit: str, file: SettingsFile, text: str, reload: Reload) ->
         if fault:
             message += f", but {fault}"
         raise CommandError(message) from None
+    file.note_in_force()
     file.end_trial()

@@ -11,10 +11,11 @@ from contextlib import suppress
 
 import click
 
+from wesher.admin.settings import alarm
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity_record import IdentityRecord
 from wesher.admin.settings.loading import load_settings, prepare_agent_start, run_by_hand
-from wesher.admin.settings.service import rerun_earlier_units, undo_abandoned_trial, undo_abandoned_trial_at_start
+from wesher.admin.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
 from wesher.cli.release import require_release
 from wesher.common.config.settings import Settings
 from wesher.common.host.signals import ignore_signals
@@ -27,7 +28,6 @@ from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
 from wesher.launcher.units import (
     block_known_addresses,
     keep_guard,
-    refresh_helper,
     remove_abandoned_tunnels,
     restore_held_names,
 )
@@ -70,10 +70,21 @@ def names() -> None:
 def refresh(unit: str) -> None:
     """Load UNIT's settings, and restart its helper if need be."""
     undo_abandoned_trial_at_start(unit, click.echo)
-    has_new_net = prepare_agent_start(unit, click.echo)
-    if has_new_net:
-        rerun_earlier_units(unit)
-    refresh_helper(unit, click.echo)
+    prepare_agent_start(unit, click.echo)
+
+
+@service.command("conclude-start")
+@click.argument("unit")
+def conclude_start(unit: str) -> None:
+    """Fail the start of UNIT if its settings have a mistake."""
+    alarm.conclude_start(Instance.of_unit(unit))
+
+
+@service.command()
+@click.argument("unit")
+def verify(unit: str) -> None:
+    """Fail unless UNIT's settings are in force."""
+    alarm.verify(Instance.of_unit(unit))
 
 
 @service.command("hold-domains")

@@ -148,10 +148,12 @@ def _carry_out(
 
 
 def _describe_changes(plan: SettingsPlan) -> Iterator[str]:
-    """Yield a line for each setting that gets another value, or that starts or stops coming from the mesh file."""
+    """Yield a line for each setting that gets another value, or that only changes in the file."""
     for change in plan.changes:
         if change.old != change.new:
             yield f"{change.option.name}: {change.describe(change.old)} -> {change.describe(change.new)}"
+        elif any(edit.option is change.option for edit in plan.edits):
+            yield f"{change.option.name}: stays as it is, and its edit in the settings file is undone"
         else:
             origin = "now" if change.option.env_var in list_marked(plan.text) else "no longer"
             yield f"{change.option.name}: stays as it is, and {origin} comes from the file"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -17,7 +17,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.control.public_answers import PublicPeer, PublicStatus
 from wesher.admin.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.admin.diagnosis.paths import summarize_path
-from wesher.admin.diagnosis.status import Details, read_details, read_status
+from wesher.admin.diagnosis.status import Details, read_details, read_settings_problems, read_status
 from wesher.admin.guests.listing import GuestList, read_guest_list
 from wesher.cli.options import pass_daemon
 from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_age, format_ranked_table, tabulate_guests
@@ -80,7 +80,7 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     Any user can run this. It takes root or the agent's group to see keys, endpoints, traffic and the details of most
     problems, and to use --check. Exits with status 3 if the daemon is not running.
     """
-    enable(RootCall.LIST_GUESTS)
+    enable(RootCall.LIST_GUESTS, RootCall.INSPECT_SETTINGS)
     if watch:
         if check or as_json:
             raise click.UsageError("--watch cannot be used with --check or --json; pass only one of them")
@@ -101,10 +101,11 @@ def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
 
 def _render_status(daemon: Daemon) -> str:
     """Return the output of `wesher status`, laid out for the terminal."""
+    settings_problems = read_settings_problems(daemon)
     status = read_status(daemon)
-    details = read_details(status, daemon)
+    details = read_details(status, daemon)._replace(problems=settings_problems)
     if not isinstance(status, NodeStatus):  # the public view
-        return render(status, partial(format_status, access_rules=details.access_rules))
+        return render(status, partial(format_status, access_rules=details.access_rules, problems=details.problems))
     return render(status, partial(_format_full_status, details=details, guest_list=read_guest_list()))
 
 
@@ -141,7 +142,9 @@ def _format_full_status(
 ) -> Iterator[Line]:
     """Yield the lines of `format_status`, followed by what the public view lacks: approvals, warnings about subnets,
     and this node's guests."""
-    yield from format_status(status, max_width, access_rules=details.access_rules, admitted=details.admitted)
+    yield from format_status(
+        status, max_width, access_rules=details.access_rules, admitted=details.admitted, problems=details.problems
+    )
     if details.approval:
         yield from wrap(f"another owner can approve this node too, with: wesher-owner {details.approval}", max_width)
     yield from _format_waiting(status, max_width)
@@ -199,11 +202,16 @@ def _watch_status(daemon: Daemon) -> None:
 
 
 def format_status(
-    status: NodeStatus | PublicStatus, max_width: int | None = None, *, access_rules: str = "", admitted: str = ""
+    status: NodeStatus | PublicStatus,
+    max_width: int | None = None,
+    *,
+    access_rules: str = "",
+    admitted: str = "",
+    problems: Sequence[str] = (),
 ) -> Iterator[Line]:
     """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
     is the terminal's width, or None if there is no terminal. `access_rules` is the value of --allow, and
-    `admitted` names the guests to which it opens a port."""
+    `admitted` names the guests to which it opens a port. `problems` are those that the agent doesn't know of."""
     yield from fold(_describe_own_node(status), max_width)
     mesh = status.mesh
     total = mesh.alive + mesh.suspect + mesh.failed + mesh.left
@@ -214,7 +222,7 @@ def format_status(
     if admitted:
         yield from wrap(f"admitted guests: {admitted}", max_width)
 
-    for problem in _list_problems(status):
+    for problem in (*problems, *_list_problems(status)):
         yield from _format_problem(f"problem: {problem}", max_width)
     max_names = None if max_width is None else 8  # only a terminal gets shortened lists of refused nodes
     for text in _describe_refusals(status, max_names):

@@ -29,6 +29,7 @@ class RootCall(IntEnum):
     IS_UFW_ENABLED = auto()
     READ_INGRESS = auto()
     INSPECT_HOST = auto()
+    INSPECT_SETTINGS = auto()
 
     LIST_GUESTS = auto()
     SAMPLE_GUESTS = auto()

@@ -286,6 +286,7 @@ class Facts:
 
     @property
     def saved_settings(self) -> Settings:
+        """The node's settings. A running node leaves out any edit of its file that it hasn't read."""
         return Settings(dict(self.settings))
 
     @property

@@ -15,9 +15,11 @@ import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
+from glob import glob
 from typing import Final
 
-from wesher.common.config.changes import parse_setting
+from wesher.common.config.changes import check_settings, parse_setting
 from wesher.common.config.env_file import Mistake, list_mistakes, parse_env_file
 from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
 from wesher.common.config.settings import Settings
@@ -26,6 +28,9 @@ from wesher.common.output.messages import CommandError, UserError
 
 SETTINGS_FILE: Final = "/etc/default/wesher"
 _LAST_GOOD_SUFFIX: Final = ".last-good"
+BACKUP_SUFFIX: Final = ".before-set"
+
+_OPTIONS_IN_UNIT: Final = re.compile(r"(?m)^\s*(EnvironmentFile|ExecStart)\s*=|WESHER_(?!STATE_DIR=)")
 
 OPTIONS_BY_VARIABLE: Final = {option.env_var: option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
 
@@ -76,12 +81,51 @@ class Instance:
         return f"/run/wesher{self._suffix}.settings"
 
     @property
+    def in_force_file(self) -> str:
+        """The text that the running node has (admin/control/in_force.py)."""
+        return f"{self.loaded_file}.in-force"
+
+    @property
+    def alarm_file(self) -> str:
+        """Exists while systemd has to report that the node doesn't run with its settings (admin/settings/alarm.py)."""
+        return f"{self.loaded_file}.alarm"
+
+    @property
+    def trial_file(self) -> str:
+        """Exists while a change is on trial (admin/settings/file.py)."""
+        return f"{os.path.realpath(self.settings_file)}{BACKUP_SUFFIX}"
+
+    @property
     def retired_guests_file(self) -> str:
         return f"{self.settings_file}.retired-guests"
 
     @property
     def lock_file(self) -> str:
         return f"/run/wesher{self._suffix}.lock"
+
+    def read_file(self) -> str:
+        """Return the text of the settings file. Raises as `read_env_file` does, and BadSettingsFile also if its options
+        contradict each other, unless the units may supply what is missing."""
+        text = read_env_file(self.settings_file)
+        conflict = _find_conflict(text)
+        if conflict and not self._has_options_in_units():
+            raise BadSettingsFile(f"{self.settings_file}: {conflict}")
+        return text
+
+    def _has_options_in_units(self) -> bool:
+        """Return whether the administrator's units or drop-ins pass options to the agent or the helper. This doesn't
+        ask systemd, so that a reader in a sandbox gets the same answer."""
+        paths = []
+        for unit in (self.get_unit(), self.get_unit("privhelper")):
+            for name in {unit, re.sub("@.*", "@", unit)}:
+                for directory in ("/etc/systemd/system", "/run/systemd/system"):
+                    paths += glob(f"{directory}/{name}.service") + glob(f"{directory}/{name}.service.d/*.conf")
+
+        for path in paths:
+            with suppress(OSError):
+                if _OPTIONS_IN_UNIT.search(read_text(path)):
+                    return True
+        return False
 
     def read_text(self, warn: Callable[[str], None] | None = None, *, unchecked: Collection[str] = ()) -> str:
         """Return the text of the settings file or, if that has a mistake, `warn` and return the last good one.
@@ -90,7 +134,10 @@ class Instance:
         user may not read the file.
         """
         try:
-            return read_env_file(self.settings_file, unchecked=unchecked)
+            # Without last good settings, a conflict stops the start anyway, and the blocking still needs the file.
+            if unchecked or not os.path.exists(self.last_good_file):
+                return read_env_file(self.settings_file, unchecked=unchecked)
+            return self.read_file()
         except BadSettingsFile as mistake:
             try:
                 with open(self.last_good_file, encoding="utf-8", errors="surrogateescape", newline="") as file:
@@ -114,6 +161,15 @@ class Instance:
             option = OPTIONS_BY_NAME[name]
             derived_variables[option.env_var] = f"{option.default}{self._suffix}"
         return Settings(derived_variables | read_variables(text))
+
+
+@lru_cache(maxsize=1)  # a start reads the file several times, and it may have thousands of rules
+def _find_conflict(text: str) -> str:
+    try:
+        check_settings(read_variables(text))
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def read_env_file(path: str, *, unchecked: Collection[str] = ()) -> str:

@@ -76,6 +76,11 @@ class Service:
     helper_words: Sequence[str] = ()
 
     @property
+    def is_running(self) -> bool:
+        """Whether the agent is running, or systemd is trying to start it."""
+        return self.settings["ActiveState"] not in ("inactive", "failed")
+
+    @property
     def arguments(self) -> dict[str, str]:
         """The variables that the arguments of the agent and the helper stand for."""
         return _convert_arguments([*self.words, *self.helper_words])
@@ -115,7 +120,7 @@ def read_service(name: str, edit: Callable[[str], str] = _keep_text, *, unchecke
     users = _describe_users(properties, helper_properties)
     if users:
         variables.setdefault("WESHER_USER", users)
-    key_credential = _find_key_credential(properties)
+    key_credential = find_key_credential(properties)
     if key_credential is not None and not _has_cluster_key(words, variables):
         variables.setdefault("WESHER_CLUSTER_KEY_FILE", key_credential)
 
@@ -306,7 +311,7 @@ def _expand_variables(words: Sequence[str], variables: Mapping[str, str]) -> lis
     return expanded_words
 
 
-def _find_key_credential(settings: _Settings) -> str | None:
+def find_key_credential(settings: _Settings) -> str | None:
     """Return the path of the credential `cluster-key`, or None if there is no such file."""
     sources = [source for name, source in settings["LoadCredential"] if name == "cluster-key"]
     for source in sources:
@@ -385,11 +390,13 @@ def describe_stopped_service(instance: str) -> str:
     if not description:
         return ""
 
-    with suppress(UserError, NoUnit):
+    try:
         obstacle = find_read_only_obstacle(read_service(unit))
-        if obstacle:
-            return f"{unit}.service cannot start because {obstacle}"
-    return description
+    except BadEnvironmentFile as mistake:
+        return f"{unit}.service cannot start because of {mistake}"
+    except (UserError, NoUnit):
+        return description
+    return f"{unit}.service cannot start because {obstacle}" if obstacle else description
 
 
 def describe_service(service: Mapping[str, str]) -> str:

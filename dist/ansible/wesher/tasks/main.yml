@@ -102,3 +102,7 @@
   ansible.builtin.fail:
     msg: "{{ wesher_joined.stderr | default(wesher_token.stderr) }}"
   when: wesher_token.rc | default(0) != 0 or wesher_joined.rc | default(0) != 0
+
+- name: Check that the settings are in force # another task may have written /etc/default/wesher
+  ansible.builtin.command: wesher service verify wesher
+  changed_when: false

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_network
 from pathlib import Path
@@ -13,8 +14,8 @@ import pytest
 
 from tests.lab.owner import Owner
 from wesher.admin.joining.settings import merge_settings
+from wesher.admin.settings import alarm, loading, new_mesh
 from wesher.admin.settings import file as settings_file
-from wesher.admin.settings import loading, new_mesh
 from wesher.admin.settings.file import SettingsFile
 from wesher.common.config.changes import apply_changes
 from wesher.common.output.messages import UserError
@@ -32,6 +33,7 @@ BAD = f"{NET}export WESHER_MTU=1200\n"
 class Host:
     directory: Path
     unit: dict[str, Any] = field(default_factory=dict)
+    commands: list[str] = field(default_factory=list)
 
     @property
     def file(self) -> Path:
@@ -67,6 +69,8 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         monkeypatch.setattr(module, "SETTINGS_FILE", str(host.file))
     monkeypatch.setattr(Instance, "loaded_file", str(tmp_path / "loaded"))
     monkeypatch.setattr(systemd, "read_properties", lambda _: host.unit)
+    monkeypatch.setattr(loading, "rerun_earlier_units", lambda _: None)
+    monkeypatch.setattr(alarm, "run_program", lambda *words: host.commands.append(" ".join(words)))
     monkeypatch.setattr(exits, "read_exits", lambda nets, tunnels: dict.fromkeys(nets, ()))
     return host
 
@@ -123,8 +127,32 @@ def test_only_root_can_read_the_copies(host: Host) -> None:
 
 def test_options_that_conflict_are_not_good(host: Host) -> None:
     host.start(GOOD)
-    host.start(f"{NET}WESHER_ALLOW=web\n")  # without an owner
+    assert host.start(f"{NET}WESHER_ALLOW=web\n") == GOOD  # without an owner
+    assert host.start(f"{NET}WESHER_ROUTES=10.70.0.0/15\n") == GOOD
     assert host.start(BAD) == GOOD
+
+
+def test_a_drop_in_may_have_what_the_file_lacks(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner = f"WESHER_OWNER={Owner().option}"
+    drop_in = host.directory / "owner.conf"
+    drop_in.write_text(f"[Service]\nEnvironment={owner}\n")
+    host.unit["Environment"].append(owner)
+    monkeypatch.setattr(instance, "glob", lambda _: [str(drop_in)])
+
+    host.start(GOOD)
+    assert host.start(f"{NET}WESHER_ALLOW=web\n") == f"{NET}WESHER_ALLOW=web\n"
+    assert host.commands == []
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("text", [BAD, f"{NET}WESHER_MTU=large\n", f"{NET}WESHER_ALLOW=web\n"])
+def test_a_mistake_raises_the_alarm_once_even_if_the_start_is_retried(host: Host, text: str, has_started: bool) -> None:
+    if has_started:
+        host.start(GOOD)
+    for _ in range(2):
+        with suppress(UserError):
+            host.start(text)
+    assert host.commands == ["systemctl start --no-block wesher-settings"]
 
 
 def test_a_change_to_a_stopped_node_is_not_undone_by_a_later_mistake(host: Host) -> None:
