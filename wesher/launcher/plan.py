@@ -46,8 +46,6 @@ from wesher.common.host.users import (
 )
 from wesher.common.ipc.control_socket import connect_control_socket
 from wesher.common.output import messages
-from wesher.common.state.file import StateFile
-from wesher.common.state.saved_state import StateError
 from wesher.launcher.keys import BadKeyFile, read_key_file
 from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
@@ -122,6 +120,12 @@ def make_plan(options: StartOptions) -> LaunchPlan:
 
 
 def _has_saved_key(options: StartOptions) -> bool:
+    """Return whether the state file has a cluster key. The agent writes that file, so root doesn't look."""
+    from wesher.common.state.file import StateFile  # noqa: PLC0415 - an ordinary start doesn't need these
+    from wesher.common.state.saved_state import StateError  # noqa: PLC0415
+
+    if os.geteuid() == 0:
+        return False
     try:
         state = StateFile(locate_state_file(options.state_dir, options.interface)).load()
     except StateError:
