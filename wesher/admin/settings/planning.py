@@ -35,7 +35,6 @@ from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.names import review_names
 from wesher.common.admission.own_certificate import has_token_certificate
 from wesher.common.config.changes import (
-    BY_VARIABLE,
     SETTABLE,
     Change,
     add_resets,
@@ -191,10 +190,10 @@ def plan_changes(
         fallback=fallback,
         edits=edits,
     )
-    return plan._replace(reload=_find_reload(plan))
+    return plan._replace(reload=_find_reload(plan, file))
 
 
-def _find_reload(plan: SettingsPlan) -> Reload | None:
+def _find_reload(plan: SettingsPlan, file: SettingsFile) -> Reload | None:
     """Return how the running helper takes the plan, or None unless that only changes what the helper can reload."""
     if not plan.changed or not {SETTABLE[name].env_var for name in RELOADABLE}.issuperset(plan.changed):
         return None
@@ -203,8 +202,10 @@ def _find_reload(plan: SettingsPlan) -> Reload | None:
 
     helper_unit = plan.service.helper
     words, environment = read_command(helper_unit, unchecked=OPTIONS_BY_VARIABLE if plan.fallback is None else ())
-    # The file may have an edit that the plan leaves out.
-    new_values = {variable: plan.new_settings.get(variable, "") for variable in BY_VARIABLE}
+    new_values = {change.option.env_var: change.new for change in plan.changes}
+    if plan.fallback is not None and file.read_fallback() is None:  # the plan discards an edit, which systemd sees
+        for edit in find_edits(plan.service, file, file.read()):
+            new_values.setdefault(edit.option.env_var, edit.old)
     return plan_reload(helper_unit["Id"].removesuffix(".service"), words, environment | new_values)
 
 
