@@ -13,6 +13,7 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+import stat
 import time
 from base64 import b64decode
 from collections.abc import Collection, Iterator, Sequence
@@ -28,10 +29,11 @@ from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.guests import GUESTS_INTERFACE
-from wesher.common.config.options import GUESTS_FILE
+from wesher.common.config.options import DEFAULT_USERS, GUESTS_FILE
 from wesher.common.host import clock
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.programs import find_own_command, find_program, run_program, start_detached
+from wesher.common.host.users import BadUsers, Credentials, choose_guests_user, resolve_users
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.policy.exit_filter import ExitFilter
 from wesher.common.service.instance import Instance
@@ -345,11 +347,42 @@ def _start_link() -> None:
 
 
 def renew_service() -> None:
-    """Bring the service's drop-in up to date after an installation, without restarting the link. Raises UserError if
-    the drop-in can't be written, or systemctl fails."""
+    """Bring the service's drop-in and wireguard-go's socket up to date after an installation, without restarting the
+    link. Raises UserError if either can't be changed, or systemctl fails."""
     if os.path.exists(_DROP_IN):
         _write_drop_in("wesher")  # the installer itself runs from a directory that won't last
         _run("systemctl", "daemon-reload")
+
+    # A link may have been up since before the recorder's user had any claim to its socket.
+    client = choose_socket_user(read_text(GUESTS_FILE))
+    try:
+        fd = os.open(_UAPI_SOCKET, os.O_PATH | os.O_NOFOLLOW)  # the helper's user can write to that directory
+    except FileNotFoundError:
+        return
+    try:
+        status = os.fstat(fd)
+        if stat.S_ISSOCK(status.st_mode) and status.st_uid == choose_guests_user().uid:
+            os.chmod(f"/proc/self/fd/{fd}", 0o644)  # wireguard-go watches the path, which takes read permission
+            os.chown(f"/proc/self/fd/{fd}", client.uid, client.gid)
+    except OSError as error:
+        raise UserError(f"the guests' visits cannot be recorded: {_UAPI_SOCKET}: {error.strerror}") from None
+    finally:
+        os.close(fd)
+
+
+def choose_socket_user(text: str) -> Credentials:
+    """Return who may use the socket of the guests' wireguard-go besides root, given the `text` of their file.
+
+    The record of connections asks it who is connected. That runs as the helper's user, whose CAP_NET_ADMIN would give
+    it as much with the kernel's WireGuard.
+    """
+    claim = read_claim(text)
+    name = Instance.of_unit(claim.unit).name if claim else ""
+    try:
+        _, helper = resolve_users(f"wesher-{name}:wesher-priv-{name}" if name else DEFAULT_USERS)
+    except BadUsers:  # wesher isn't installed as a service
+        return choose_guests_user()
+    return helper
 
 
 def _is_served_by_root() -> bool:

@@ -7,17 +7,17 @@ program is wesher, which explains this command's name.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 
 import click
 
+from wesher.admin.guests.link import choose_socket_user
 from wesher.common.config.guests import GUESTS_INTERFACE
-from wesher.common.config.options import DEFAULT_USERS, GUESTS_FILE, SANDBOX_AVAILABLE
+from wesher.common.config.options import GUESTS_FILE, SANDBOX_AVAILABLE
 from wesher.common.host.files import read_text
-from wesher.common.host.users import BadUsers, choose_guests_user, resolve_users
+from wesher.common.host.users import choose_guests_user
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
-from wesher.gateway.guests import read_claim, read_link
+from wesher.gateway.guests import read_link
 from wesher.launcher.wireguard.wireguard_go import start_detached
 
 
@@ -33,12 +33,4 @@ def wesher_guests() -> None:
         raise UserError(str(error)) from None
     # Not `strict` by default, because a daemon that is run by hand may have got another mode on its command line.
     sandbox_mode = Instance().read_settings().get_explicit("sandbox") or SANDBOX_AVAILABLE
-
-    # The record of connections asks who is connected. It runs as the helper's user, whose CAP_NET_ADMIN would give it
-    # as much with the kernel's WireGuard.
-    user = client = choose_guests_user()
-    claim = read_claim(text)
-    name = Instance.of_unit(claim.unit).name if claim else ""
-    with suppress(BadUsers):  # wesher isn't installed as a service
-        _, client = resolve_users(f"wesher-{name}:wesher-priv-{name}" if name else DEFAULT_USERS)
-    start_detached(GUESTS_INTERFACE, user, client, port, sandbox_mode)
+    start_detached(GUESTS_INTERFACE, choose_guests_user(), choose_socket_user(text), port, sandbox_mode)
