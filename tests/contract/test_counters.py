@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from collections import Counter
 from dataclasses import dataclass
@@ -103,6 +104,19 @@ def test_a_connection_that_stays_open_is_seen_again_without_being_counted_again(
     assert watch.summarize() == {("web1", TCP, 5432, True): 0}
 
 
+@only_ipv4
+def test_a_repeated_syn_does_not_make_a_probe_look_like_a_connection_in_use(bench: Bench) -> None:
+    watch = Watch.start(bench)
+    bench.nft("nft 'add table ip mute; add chain ip mute out { type filter hook output priority 0; policy drop; }'")
+    with bench.open(bench.others, socket.SOCK_STREAM, bench.locate("web1")) as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_SYNCNT, 1)
+        client.settimeout(None)
+        assert client.connect_ex((bench.locate("db1"), 5432)) == errno.ETIMEDOUT
+    with inside(bench.host.inside):
+        tallies = watch.counters.read(watch.scope)
+    assert [len(tallies[stage].counts) for stage in (Stage.ADMITTED, Stage.ACTIVE)] == [1, 0]
+
+
 def test_other_protocols_are_recorded_without_a_port(bench: Bench) -> None:
     watch = Watch.start(bench)
     family = socket.AF_INET if watch.scope.net.version == 4 else socket.AF_INET6
@@ -159,7 +173,7 @@ def test_a_reading_that_was_not_discarded_is_returned_again(bench: Bench) -> Non
 
 
 @only_ipv4
-def test_where_a_guest_goes_through_the_exit_never_reaches_a_set(bench: Bench) -> None:
+def test_where_a_guest_goes_through_the_exit_never_reaches_a_set_unless_it_is_a_node(bench: Bench) -> None:
     hub, guest, nas = "172.27.0.1", "172.27.0.2", "192.168.7.5"
     bench.host.inside.ip(
         f"link add {GUESTS_INTERFACE} address {MAC} type veth peer name phone address {MAC} "
@@ -174,10 +188,12 @@ def test_where_a_guest_goes_through_the_exit_never_reaches_a_set(bench: Bench) -
         "route replace default dev phone",
         f"route replace {bench.pinned.overlay_net} dev phone",
     )
-    watch = Watch.start(bench, subnets=[ip_network("192.168.7.0/24")], name_server=ip_address(hub))
+    nodes = [ip_address("45.33.0.0") + number for number in range(4000)]
+    subnets = [ip_network("192.168.7.0/24")]
+    watch = Watch.start(bench, subnets=subnets, name_server=ip_address(hub), public_addresses=nodes)
 
     private = [("93.184.215.14", 443), ("192.168.1.1", 80), (hub, 53), (bench.locate("web1"), 443)]
-    recorded = [(nas, 445), (bench.locate("db1"), GOSSIP_PORT), (hub, 22)]
+    recorded = [(nas, 445), (bench.locate("db1"), GOSSIP_PORT), (hub, 22), (str(nodes[-1]), 5432)]
     with bench.open(bench.container, socket.SOCK_DGRAM, guest) as sender:
         for destination in (*private, *recorded) * 2:
             sender.sendto(b"x", destination)

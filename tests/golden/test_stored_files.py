@@ -217,10 +217,11 @@ def test_the_record_of_connections_has_its_entries_and_is_written_back_as_it_was
     ]
 
     before = json.loads((files / "coverage.json").read_text())
+    later_members = {"routed_since": [], "timekeeping": None, "surroundings": None}
     state = record_files.read_state(str(files))
     assert state is not None
     record_files.write_state(str(files), state)
-    assert json.loads((files / "coverage.json").read_text()) == before | {"routed_since": []}
+    assert json.loads((files / "coverage.json").read_text()) == before | later_members
 
 
 def test_the_settings_have_no_mistake(files: Path) -> None:

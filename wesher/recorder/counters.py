@@ -7,7 +7,7 @@ gateway/rules.py. What the first chain has counted and the second hasn't, was re
     stage       counts
     attempted   the first packet of each flow, before the filters
     admitted    the same, after them
-    active      later packets after them, which show that a connection is still in use
+    active      later packets after them, which show that a connection is in use, and not just a scanner's probe
 
 Each stage has four sets, which the kernel fills:
 
@@ -44,6 +44,8 @@ MAX_FLOWS_PER_SOURCE: Final = 1024
 _BEFORE_FILTERS: Final = -161  # after connection tracking
 _AFTER_FILTERS: Final = -108  # and before any DNAT, so both chains see the same destination
 
+_MAX_ADDRESSES_PER_MESSAGE: Final = 2048  # a netlink attribute holds 64 KiB
+
 _SET_KINDS: Final = ("quota", "overflow", "ports", "others")
 
 
@@ -68,9 +70,11 @@ class Tally(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """What is counted: all that arrives through the tunnels, and what guests send to this node or its `subnets`.
+    """What is counted: all that arrives through the tunnels, and what guests send to this node, its `subnets` or the
+    other nodes' `public_addresses`.
 
-    That leaves out the guests' traffic through the exit, and to other nodes, which keep their own record.
+    That leaves out the rest of the guests' traffic through the exit, and what they send to other nodes through the
+    tunnels, because those keep their own record.
     """
 
     interface: str
@@ -80,6 +84,7 @@ class Scope(NamedTuple):
     counts_guests: bool = True
     subnets: Sequence[Network] = ()
     name_server: Address | None = None
+    public_addresses: Sequence[Address] = ()
 
 
 class Counters:
@@ -163,6 +168,13 @@ def _list_changes(table: str, scope: Scope, suffix: str) -> Iterator[Change]:
         yield nft.add_source_set(table, _name_set(stage, "quota", suffix), scope.net)
         yield nft.add_source_set(table, _name_set(stage, "overflow", suffix), scope.net)
 
+    # After a rollback, an older recorder takes every set here for counts, unless it is named like a quota.
+    public_set = _name_set(Stage.ADMITTED, "quota", f"00{suffix}")
+    yield nft.add_source_set(table, public_set, scope.net)
+    addresses = [address for address in scope.public_addresses if address.version == scope.net.version]
+    for start in range(0, len(addresses), _MAX_ADDRESSES_PER_MESSAGE):
+        yield nft.fill_set(table, public_set, addresses[start : start + _MAX_ADDRESSES_PER_MESSAGE])
+
     links = [scope.interface, GUESTS_INTERFACE] if scope.counts_guests else [scope.interface]
     is_first = nft.match_status(Status.CONFIRMED, is_set=False)  # the kernel confirms a flow once a packet has passed
     before = [is_first + nft.match_input(link) + nft.go_to(Stage.ATTEMPTED) for link in links]
@@ -171,13 +183,14 @@ def _list_changes(table: str, scope: Scope, suffix: str) -> Iterator[Change]:
         is_first + nft.go_to(Stage.ADMITTED),
         match_reply() + nft.accept(),
         nft.match_state(State.INVALID | State.RELATED) + nft.accept(),
+        nft.match_protocol(socket.IPPROTO_TCP) + nft.match_state(State.NEW) + nft.accept(),  # a repeated SYN
         nft.go_to(Stage.ACTIVE),
     ]
     chains = [
         Chain("before", before, Hook.PREROUTING, _BEFORE_FILTERS),
         Chain("after", after, Hook.PREROUTING, _AFTER_FILTERS),
         Chain("passed", passed),
-        Chain("exemptions", list(_list_exemptions(scope))),
+        Chain("exemptions", list(_list_exemptions(scope, public_set))),
         *(Chain(stage, list(_list_counting_rules(stage, scope.net, suffix))) for stage in Stage),
     ]
 
@@ -213,7 +226,7 @@ def _list_counting_rules(stage: Stage, net: Network, suffix: str) -> Iterator[by
     yield family + nft.load_source(net) + nft.add_to_set(overflow)
 
 
-def _list_exemptions(scope: Scope) -> Iterator[bytes]:
+def _list_exemptions(scope: Scope, public_set: str) -> Iterator[bytes]:
     """Yield the rules that accept what is not recorded, and return for all else."""
     is_local = nft.match_local_route(RouteKey.DESTINATION)
     from_tunnel = nft.match_input(scope.interface)
@@ -235,4 +248,5 @@ def _list_exemptions(scope: Scope) -> Iterator[bytes]:
     yield nft.match_route_through(RouteKey.DESTINATION, scope.interface) + nft.accept()
     for subnet in scope.subnets:
         yield nft.match_destination(subnet) + nft.leave_chain()
+    yield nft.match_family(scope.net) + nft.load_destination(scope.net) + nft.look_up(public_set) + nft.leave_chain()
     yield nft.accept()

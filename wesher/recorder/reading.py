@@ -85,6 +85,7 @@ def list_visits(
     """Yield an entry without times for each guest that has sent anything, even a keepalive, since the `earlier` look at
     the `tunnels`, which are by public key."""
     guests = {str(address): (name, address) for name, address in roster.guests}
+    confined = set(roster.confined)
     for key, tunnel in tunnels.items():
         guest = guests.get(tunnel.allowed_ips.partition("/")[0])
         if guest is None or tunnel.endpoint is None or tunnel.last_handshake_s is None:
@@ -98,4 +99,4 @@ def list_visits(
             name, address = guest
             host, _, _port = tunnel.endpoint.rpartition(":")
             host, _, _zone = host.strip("[]").partition("%")
-            yield Visit(source=name, address=address, endpoint=read_address(host))
+            yield Visit(source=name, address=address, endpoint=read_address(host), is_confined=address in confined)

@@ -14,22 +14,23 @@ import os
 import select
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final
 
 from privhelper.netlink import Netlink, connect
-from privhelper.rtnetlink import read_addresses
+from privhelper.rtnetlink import HostAddress, read_addresses
 from privhelper.service_manager import ServiceManager
 from wesher.admin.connections import files
-from wesher.admin.connections.files import State
+from wesher.admin.connections.files import Moment, State
 from wesher.admin.connections.identities import digest_rule, read_identities, read_own_guests
 from wesher.admin.guests.link import GuestTunnel, read_tunnels
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.settings import Settings
-from wesher.common.connections.entries import MAX_CLOCK_ERROR_S, Gap
+from wesher.common.connections.entries import Gap
 from wesher.common.host import clock
+from wesher.common.host.files import read_text
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
@@ -37,14 +38,14 @@ from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import find_helper_of_service
 from wesher.gateway.roster import ROSTER_FILE, Roster
 from wesher.launcher.sockets import store_socket, take_listen_fds
-from wesher.recorder.counters import Counters, Scope
-from wesher.recorder.ledger import AnyEntry, Ledger
+from wesher.recorder import surroundings
+from wesher.recorder.counters import Counters, Flow, Scope, Stage
+from wesher.recorder.ledger import HOUR_S, AnyEntry, Ledger
 from wesher.recorder.reading import list_connections, list_visits
 
 READING_INTERVAL_S: Final = 10
 """This is how exact the times are, and how much a power cut can lose."""
 
-_HOUR_S: Final = 3600
 _FD_NAME: Final = "counters"
 
 
@@ -73,12 +74,16 @@ def run_recorder(unit: str) -> None:
                 counters.remove()
 
         # Without rules or guests, an earlier record still has to expire.
-        while not settings.allow and not os.path.exists(ROSTER_FILE):
+        if not settings.allow and not os.path.exists(ROSTER_FILE):
             manager.ready("nothing to record")
             ledger = Ledger(directory, files.read_state(directory) or State(since=0, until=0), _log)
-            has_days_left = ledger.expire(clock.wall() - settings.parse("keep-connections"))
-            if not has_days_left or select.select([stop_signals], [], [], READING_INTERVAL_S)[0]:
-                return
+            while not os.path.exists(ROSTER_FILE):
+                ledger.note_time(_read_clocks())
+                if not ledger.expire(settings.parse("keep-connections")):
+                    return
+                if select.select([stop_signals], [], [], READING_INTERVAL_S)[0]:
+                    ledger.save(ledger.state)  # with the days' ages
+                    return
 
         recorder = Recorder(instance, settings, counters, directory)
         listener = socket.socket(socket.AF_UNIX)
@@ -117,8 +122,8 @@ class Recorder:
 
         now = int(clock.wall())
         self._read_at = now
-        self._booted_at = clock.wall() - clock.uptime()
-        self._hour_ends_at = clock.uptime() + _HOUR_S
+        self._hour_ends_at = clock.uptime() + HOUR_S
+        self._scope: Scope | None = None
 
         earlier = files.read_state(directory)
         mark = self._read_mark()
@@ -130,12 +135,10 @@ class Recorder:
             self._ledger.add([Gap(reason=reason)], *sorted((earlier.until, now)))
         self.collect()
         self.save()
-        self._ledger.expire(now - settings.parse("keep-connections"))
+        self._ledger.expire(settings.parse("keep-connections"))
 
     def _explain_absence(self, earlier: State, mark: str | None) -> str:
         """Return why the time since the last run is a gap, or "" if it isn't."""
-        if earlier.until > clock.wall() + MAX_CLOCK_ERROR_S:
-            return "clock"
         if earlier.is_running:
             return "interrupted"
         is_counting = mark is not None and mark == earlier.counters_mark
@@ -163,13 +166,19 @@ class Recorder:
             self._warn_once(f"cannot read the nodes' names: {error}")
             self._identities = replace(before, nodes={}, roster=roster)
 
+        scope = _choose_scope(self._settings, roster)
+        if self._scope is not None and not set(scope.subnets) <= set(self._scope.subnets):
+            entries.append(Gap(reason="reach"))
+        self._scope = scope
+
+        active: Collection[Flow] = ()
         if not self._settings.allow:
             entries.append(Gap(reason="unfiltered"))
         else:
             try:
-                entries += list_connections(
-                    self._counters.read(_choose_scope(self._settings, roster)), before, self._identities
-                )
+                tallies = self._counters.read(scope)
+                entries += list_connections(tallies, before, self._identities)
+                active = tallies[Stage.ACTIVE].counts
             except OSError as error:
                 self._warn_once(f"the kernel cannot count connections: {error.strerror}; the access rules still apply")
                 entries.append(Gap(reason="kernel"))
@@ -178,23 +187,38 @@ class Recorder:
         if helper is not None and helper.settings["interface"] != self._settings.get_text("interface"):
             entries.append(Gap(reason="stopped"))  # we are watching the wrong interface
 
-        now = int(clock.wall())
-        booted_at = clock.wall() - clock.uptime()
-        if abs(booted_at - self._booted_at) > MAX_CLOCK_ERROR_S:
-            entries.append(Gap(reason="clock"))
-        self._booted_at = booted_at
-
-        self._ledger.add(entries, *sorted((self._read_at, now)))
+        moment = _read_clocks()
+        now = moment.wall
+        is_clock_changed = self._ledger.note_time(moment)
+        self._ledger.add(entries, min(self._read_at, now), max(self._read_at, now), active)
         self._read_at = now
         with suppress(OSError):
             self._counters.discard()
 
-        if self._identities.policy is not before.policy:
-            self.save()  # to note since when each rule has been in force
+        self._note_surroundings()
+        # The state says since when each rule has been in force, and no entry may join times from both clocks.
+        if self._identities.policy is not before.policy or is_clock_changed:
+            self.save()
         if clock.uptime() >= self._hour_ends_at:
-            self._hour_ends_at = clock.uptime() + _HOUR_S
+            self._hour_ends_at = clock.uptime() + HOUR_S
             self._ledger.end_hour(now)
-            self._ledger.expire(now - self._settings.parse("keep-connections"))
+            self._ledger.expire(self._settings.parse("keep-connections"))
+
+    def _note_surroundings(self) -> None:
+        """Store any change in them at once, since that is rare."""
+        state = self._ledger.state
+        earlier = state.surroundings
+        try:
+            addresses = [address.local for address in _read_host_addresses()]
+        except OSError as error:
+            self._warn_once(f"cannot read this host's addresses: {error.strerror}")
+            latest = None
+        else:
+            seen = surroundings.list_sightings(self._identities, addresses, self._settings.list_subnets("routes"))
+            latest = surroundings.update(earlier, seen, self._read_at, state.since)
+
+        if latest != earlier:
+            self._ledger.save_state(replace(state, surroundings=latest, is_running=True))
 
     def save(self) -> bool:
         """Write everything up to the last reading, and return whether that has worked."""
@@ -211,7 +235,13 @@ class Recorder:
         accepted_since = {subnet: min(since, until) for subnet, since in earlier.routed_since}
         subnets = self._settings.list_subnets("accept-routes")
         routed_since = tuple((subnet, accepted_since.get(subnet, until)) for subnet in subnets)
-        return State(since=min(earlier.since, until), until=until, rules=rules, routed_since=routed_since)
+        return State(
+            since=min(earlier.since, until),
+            until=until,
+            rules=rules,
+            routed_since=routed_since,
+            surroundings=earlier.surroundings,
+        )
 
     def stop(self) -> None:
         """Take the last reading, and note that the record has ended in good order."""
@@ -232,9 +262,9 @@ class Recorder:
         runs without a recorder. That changes the file's ctime.
         """
         interface = self._settings.get_text("interface")
-        with suppress(OSError), closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        with suppress(OSError):
             links = {index for index, name in socket.if_nameindex() if name in (interface, GUESTS_INTERFACE)}
-            addresses = [address for address in read_addresses(routing) if not address.local.is_link_local]
+            addresses = [address for address in _read_host_addresses() if not address.local.is_link_local]
             if not any(address.index in links for address in addresses):
                 return os.stat(f"{self._settings.get_text('key-dir')}/{interface}.blocked").st_ctime_ns
         return None
@@ -249,6 +279,17 @@ def _log(line: str) -> None:
     print(line, flush=True)
 
 
+def _read_clocks() -> Moment:
+    boot = read_text("/proc/sys/kernel/random/boot_id").strip()
+    return Moment(wall=int(clock.wall()), uptime_s=int(clock.uptime()), boot=boot)
+
+
+def _read_host_addresses() -> list[HostAddress]:
+    """Raises OSError."""
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        return read_addresses(routing)
+
+
 def _choose_scope(settings: Settings, roster: Roster | None) -> Scope:
     scope = Scope(
         interface=settings.get_text("interface"),
@@ -259,4 +300,8 @@ def _choose_scope(settings: Settings, roster: Roster | None) -> Scope:
     if roster is None:
         return scope._replace(counts_guests=False)
     # Even without guests, because the first may connect before we notice it.
-    return scope._replace(subnets=[*settings.list_subnets("routes"), *roster.lans], name_server=roster.name_server)
+    return scope._replace(
+        subnets=[*settings.list_subnets("routes"), *roster.lans],
+        name_server=roster.name_server,
+        public_addresses=roster.public_addresses,
+    )

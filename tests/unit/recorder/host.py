@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import pytest
 
+from privhelper.addressing import Address
+from privhelper.rtnetlink import HostAddress
 from wesher.admin.connections import files, search
 from wesher.admin.connections.identities import Identities
 from wesher.admin.guests.link import GuestTunnel
@@ -64,6 +66,7 @@ class Host:
         self.uptime_s = 0.0
         self.settings = {"allow": "web*:5432,bob-phone:443", "overlay-net": str(NET)}
         self.names = {WEB1: "web1", WEB2: "web2", CI: "ci"}
+        self.addresses: list[Address] = []
         self.roster = Roster()
         self.tunnels: dict[str, GuestTunnel] = {}
         self.kernel = Kernel()
@@ -82,6 +85,7 @@ class Host:
         monkeypatch.setattr(os, "fdatasync", self._sync)
         monkeypatch.setattr(os, "geteuid", lambda: 0)
         monkeypatch.setattr(files, "locate_record", lambda _: str(directory))
+        monkeypatch.setattr(service, "read_addresses", self._read_addresses)
         monkeypatch.setattr(service, "read_tunnels", lambda: self.tunnels)
         monkeypatch.setattr(service, "find_helper_of_service", lambda _: None)
         monkeypatch.setattr(search, "find_helper", lambda _: None)
@@ -94,6 +98,9 @@ class Host:
 
     def _read_identities(self, _settings: Settings, roster: Roster | None) -> Identities:
         return Identities(NET, Policy.of(Settings().with_values(self.settings)), dict(self.names), roster)
+
+    def _read_addresses(self, _routing: object) -> list[HostAddress]:
+        return [HostAddress(1, address, address, address.max_prefixlen, True) for address in self.addresses]
 
     def _sync(self, fd: int) -> None:
         self.syncs += 1
@@ -119,6 +126,7 @@ class Host:
         self.recorder = None
 
     def boot(self, *, with_recorder: bool = True) -> None:
+        self.uptime_s = 0.0
         if with_recorder:
             self.start_recorder()
         self.helper_starts += 1
@@ -141,8 +149,12 @@ class Host:
         if self.recorder is not None:
             self.recorder.collect()
 
-    def connect(self, source: Any = WEB1, port: int = 5432, *, is_admitted: bool = True, times: int = 1) -> None:
-        stages = (Stage.ATTEMPTED, Stage.ADMITTED) if is_admitted else (Stage.ATTEMPTED,)
+    def connect(
+        self, source: Any = WEB1, port: int = 5432, *, is_admitted: bool = True, has_data: bool = False, times: int = 1
+    ) -> None:
+        stages = [Stage.ATTEMPTED, Stage.ADMITTED] if is_admitted else [Stage.ATTEMPTED]
+        if has_data:
+            stages.append(Stage.ACTIVE)
         if self.kernel.mark:
             for stage in stages:
                 self.kernel.get_tally(stage).counts[Flow(source, DB1, 6, port)] += times

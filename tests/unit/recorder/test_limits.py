@@ -67,16 +67,40 @@ def test_too_many_admitted_connections_leave_a_gap_that_may_hide_one(host: Host)
     assert (gap.source, gap.reason, gap.may_hide_admissions) == (Name("web1"), "overflow", True)
 
 
-def test_a_day_has_a_size_of_which_refusals_get_half(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "MAX_DAY_BYTES", 4000)
-    for is_admitted, reasons in ((False, {"refusals"}), (True, {"refusals", "full"})):
-        for port in range(1, 31):
-            host.connect(CI, port, is_admitted=is_admitted)
+def test_an_admitted_scan_hides_no_connection_that_carries_data_and_none_after_it(host: Host) -> None:
+    for port in range(1, 2 * MAX_ADMITTED_PER_HOUR):
+        host.connect(port=port)
+    host.connect(port=5432, has_data=True)
+    host.wait()
+    assert host.summarize(port=5432) == {("web1", 5432, True, 1)}
+
+    host.wait(1)
+    since = host.now + 1
+    host.connect(port=8080)
+    host.wait()
+    assert (host.summarize(port=8080), host.list_reasons(since=since)) == ({("web1", 8080, True, 1)}, [])
+
+
+def test_a_scan_that_never_ends_gets_no_more_than_its_quota_for_each_hour(host: Host) -> None:
+    for minute in range(60):
+        for port in range(1, 41):
+            host.connect(CI, 100 * minute + port, is_admitted=False)
+        host.wait(60)
+    assert MAX_REFUSED_PER_HOUR < len(host.summarize()) <= 2 * MAX_REFUSED_PER_HOUR
+
+
+def test_a_day_has_a_size_of_which_refusals_get_half_and_probes_three_quarters(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "MAX_DAY_BYTES", 8000)
+    tiers = (({"is_admitted": False}, 4000), ({}, 6000), ({"has_data": True}, 8000))
+    for number, (tier, size) in enumerate(tiers, start=1):
+        for port in range(100 * number, 100 * number + 30):
+            host.connect(CI, port, **tier)
             host.wait()
-        assert set(host.list_reasons()) == reasons
-    (day,) = host.directory.glob("*.log")
-    assert 4000 < day.stat().st_size < 4500
-    assert ("ci", 1, True, 1) in host.summarize()
+        assert set(host.list_reasons()) == ({"refusals"} if number == 1 else {"refusals", "full"})
+        (day,) = host.directory.glob("*.log")
+        assert size < day.stat().st_size < size + 500
 
 
 @pytest.mark.parametrize("is_always_on", [True, False], ids=["a server", "a laptop that never runs for an hour"])
@@ -98,8 +122,8 @@ def test_the_age_can_be_set(host: Host) -> None:
     host.settings["keep-connections"] = "90d"
     host.connect()
     host.shut_down()
-    host.wait(90 * DAY_S)
     host.boot()
+    host.wait(90 * DAY_S)
     assert host.summarize() == {("web1", 5432, True, 1)}
 
 

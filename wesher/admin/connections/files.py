@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Annotated, Final
 
@@ -27,6 +27,7 @@ from wesher.common.connections.entries import (
     Gap,
     RoutedSince,
     Span,
+    Surroundings,
     Time,
     Visit,
     read_time,
@@ -54,6 +55,30 @@ RuleDigest = Annotated[str, make_pattern_validator("[0-9a-f]{16}")]
 
 
 @dataclass(frozen=True, kw_only=True)
+class Moment:
+    """What the wall clock showed, and how long the `boot` with this ID had lasted by then."""
+
+    wall: Time
+    uptime_s: int = 0
+    boot: Annotated[str, make_pattern_validator("[0-9a-f-]{0,36}")] = "-"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Timekeeping:
+    """What recorder/timekeeping.py knew at the `moment`.
+
+    ages        the start of each day, and the seconds that have passed since the last write to its file
+    pause       the time before this boot, which those don't include yet
+    setback_s   how far the clock has gone back without going forward again
+    """
+
+    moment: Moment
+    ages: tuple[tuple[Time, int], ...] = ()
+    pause: tuple[Time, Time] | None = None
+    setback_s: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
 class State:
     """All entries and gaps from `since` to `until` are in the files.
 
@@ -61,6 +86,8 @@ class State:
     counters_mark  when it stopped: the mark of the counts that it has left in the kernel
     helper_stamp   if the node had no tunnels when it stopped: a number that changes whenever a helper starts
     rules          for each access rule in force, since when it has been
+
+    Version 1.0.0 leaves out `timekeeping` and `surroundings`.
     """
 
     format: int = StoredFile.CONNECTIONS_STATE.version
@@ -71,6 +98,8 @@ class State:
     helper_stamp: int | None = None
     rules: tuple[tuple[RuleDigest, Time], ...] = ()
     routed_since: RoutedSince = ()
+    timekeeping: Timekeeping | None = None
+    surroundings: Surroundings | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,7 +158,8 @@ def encode_line(entry: Entry) -> str:
 
 
 def read_entries(directory: str, since: int) -> Iterator[Entry]:
-    """Yield the entries that end at `since` or later, with equal ones joined. Raises OSError, and LaterFormat."""
+    """Yield the entries that end at `since` or later. Equal ones are joined, unless they are gaps: one that a wrong
+    clock has stretched would swallow the others. Raises OSError, and LaterFormat."""
     return decode_days(_read_days(directory, since), since)
 
 
@@ -167,6 +197,9 @@ def decode_days(days: Iterable[tuple[int, bytes]], since: int) -> Iterator[Entry
             entry = parse_json(fields, _TYPES[type_name])
         except (KeyError, ValueError):
             damaged_days.update(span.last - span.last % DAY_S for span in spans)
+            continue
+        if isinstance(entry, Gap):
+            yield from (replace(entry, first=span.first, last=span.last) for span in spans)
         else:
             yield from repeat(entry, spans)
 

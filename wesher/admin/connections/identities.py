@@ -7,11 +7,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
 from ipaddress import ip_network
-from socket import IPPROTO_TCP, IPPROTO_UDP
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from privhelper.addressing import Address, Network
-from wesher.common.config.ports import Ports
 from wesher.common.config.settings import Settings
 from wesher.common.connections.entries import Connection, SourceKind
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Target
@@ -20,8 +18,6 @@ from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.common.wording.text import Name
 from wesher.gateway.roster import Roster, read_roster
 from wesher.launcher.wireguard.recorded_names import read_recorded_names
-
-_PROTOCOLS: Final[dict[int, str]] = {IPPROTO_TCP: "tcp", IPPROTO_UDP: "udp"}
 
 
 class Identity(NamedTuple):
@@ -52,6 +48,8 @@ class Identities:
 
     def list_grants(self, entry: Connection) -> list[Grant]:
         """Return the rules that admit this connection. If it is from an unknown node, return all that might."""
+        if self.roster is not None and entry.destination in self.roster.public_addresses:
+            return []  # that is up to the other node's rules
         if entry.source is not None:
             source = FromGuest(entry.source.raw) if entry.kind == "guest" else FromNode(entry.source.raw)
             grants: Sequence[Grant] = self.policy.list_grants(source)
@@ -60,8 +58,7 @@ class Identities:
         else:
             return []
 
-        ports = Ports.one(entry.port, _PROTOCOLS.get(entry.protocol, ""))  # port 0 stands for the other protocols
-        target = Target(ports, ip_network(entry.destination))
+        target = Target(entry.ports, ip_network(entry.destination))
         return [grant for grant in grants if grant.target.intersect(target)]
 
 

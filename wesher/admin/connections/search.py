@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -13,9 +13,11 @@ from privhelper.addressing import Address
 from wesher.admin.connections import files
 from wesher.admin.connections.identities import Identities, digest_rule, read_identities, read_own_guests
 from wesher.admin.settings.clients import list_clients, list_tracked_clients
+from wesher.common.config.options import DNS_PORT
 from wesher.common.connections.entries import (
     MAX_CLOCK_ERROR_S,
     MAX_SENT_ENTRIES,
+    MAX_TIME,
     RECENT_S,
     Connection,
     Entry,
@@ -24,8 +26,12 @@ from wesher.common.connections.entries import (
     RuleUse,
     RuleUses,
     SearchRecord,
+    Seen,
+    Span,
+    Surroundings,
     Visit,
     clip_rule,
+    repeat,
 )
 from wesher.common.connections.wording import describe_refusal, format_time
 from wesher.common.host import clock
@@ -37,6 +43,7 @@ from wesher.common.policy.grants import Grant
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import ConfiguredSettings, find_helper
 from wesher.common.service.systemd import has_systemd
+from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name
 
 _SYNC_TIMEOUT_S: Final = 10.0
@@ -50,6 +57,7 @@ def search(unit: str, question: SearchRecord) -> Excerpt:
 
     instance = _find_instance(unit)
     is_current = _ask_for_sync(instance)
+    now = int(clock.wall())
     directory = files.locate_record(instance)
     try:
         state = files.read_state(directory)
@@ -59,13 +67,80 @@ def search(unit: str, question: SearchRecord) -> Excerpt:
     except LaterFormat as error:
         raise CommandError(str(error)) from None
 
-    now = int(clock.wall())
+    surroundings = state.surroundings if state else None
+    entries = _rewind_gaps(entries, now)
+    entries += list(_list_exit_gaps(entries, question, surroundings, now))
+    if question.port and _is_exempt(instance, question, entries):
+        entries.append(Gap(first=question.since, last=now, reason="exempt"))
+
     if state is not None and question.since < state.since:
         entries.append(Gap(first=question.since, last=state.since, reason="start"))
     if state is None or not is_current:
         first = min(state.until, now) if state else question.since
         entries.append(Gap(first=first, last=now, reason=_explain_silence(instance)))
-    return replace(select(entries, question, now), routed_since=state.routed_since if state else None)
+    elif state.until < now - MAX_CLOCK_ERROR_S:  # the recorder has just written that, by a clock that was slower
+        entries.append(Gap(first=state.until, last=now, reason="clock"))
+
+    if surroundings is not None:
+        sightings = []
+        for sighting in surroundings.sightings:
+            is_in_period = sighting.last is None or sighting.last >= question.since
+            if is_in_period and (question.with_nodes or sighting.kind != Seen.NODE):
+                sightings.append(sighting)
+        surroundings = replace(surroundings, sightings=tuple(sightings))
+    routed_since = state.routed_since if state else None
+    return replace(select(entries, question, now), routed_since=routed_since, surroundings=surroundings)
+
+
+def _rewind_gaps(entries: Sequence[Entry], now: int) -> list[Entry]:
+    """Return the entries, in which each gap that ends in the future ends instead when the clock was set back from
+    there. Otherwise a clock that was once years ahead would make every answer incomplete until then."""
+    horizon = now + MAX_CLOCK_ERROR_S
+    changes = [entry for entry in entries if isinstance(entry, Gap) and entry.reason == "clock"]
+    set_back_at = max((gap.first for gap in changes if gap.first <= horizon < gap.last), default=now)
+
+    rewound = []
+    for entry in entries:
+        if isinstance(entry, Gap) and entry.last > horizon and entry.reason != "damaged":  # that covers a whole day
+            rewound.append(replace(entry, first=min(entry.first, set_back_at), last=set_back_at))
+        else:
+            rewound.append(entry)
+    return rewound
+
+
+def _list_exit_gaps(
+    entries: Iterable[Entry], question: SearchRecord, surroundings: Surroundings | None, now: int
+) -> Iterator[Gap]:
+    """Yield a gap for each guest that may have reached a destination in question through the exit, unrecorded."""
+    sightings = surroundings.select(Seen.PUBLIC, Seen.ADDRESS, Seen.SUBNET) if surroundings else []
+    unrecorded_until = -1 if question.all_destinations else MAX_TIME
+    for address in question.all_destinations:
+        if not is_private(address):
+            starts = [sighting.first for sighting in sightings if sighting.last is None and address in sighting.network]
+            unrecorded_until = max(unrecorded_until, min(starts, default=MAX_TIME))
+
+    spans: dict[Gap, list[Span]] = {}
+    for entry in entries:
+        may_use_exit = isinstance(entry, Visit) and not entry.is_confined
+        hides_visits = isinstance(entry, Gap) and entry.reason == "guests"
+        if (may_use_exit or hides_visits) and min(entry.first, now) <= unrecorded_until:
+            spans.setdefault(Gap(source=entry.source, address=entry.address, reason="exit"), []).append(entry.span)
+
+    for gap, visits in spans.items():
+        last = min(max(visit.last for visit in visits), unrecorded_until)
+        yield replace(gap, first=min(visit.first for visit in visits), last=last)
+
+
+def _is_exempt(instance: Instance, question: SearchRecord, entries: Iterable[Entry]) -> bool:
+    """Return whether the `question` is about a port whose traffic recorder/counters.py may leave out."""
+    settings = instance.read_settings()
+    if str(question.port) == settings.get_text("cluster-port"):
+        return True
+    if str(question.port) == settings.get_text("wireguard-port"):
+        return question.protocol != socket.IPPROTO_TCP
+    visits = [entry for entry in entries if isinstance(entry, Visit)]
+    by_source = SearchRecord(since=question.since, sources=question.sources, addresses=question.addresses)
+    return question.port == DNS_PORT and any(map(by_source.selects, visits))
 
 
 def _explain_silence(instance: Instance) -> str:
@@ -81,17 +156,17 @@ def select(entries: Iterable[Entry], question: SearchRecord, now: int) -> Excerp
     """Return those of the `entries` that the `question` selects. A gap is cut down to the period in question."""
     selected = sorted(filter(question.selects, entries), key=lambda entry: entry.span)
 
-    gaps = []
+    spans: dict[Gap, list[Span]] = {}
     for gap in selected:
-        if isinstance(gap, Gap):
-            # A clock that was once years ahead mustn't make every answer incomplete until then.
-            last = gap.first if gap.reason == "clock" and gap.last > now + MAX_CLOCK_ERROR_S else min(gap.last, now)
-            if last >= question.since:
-                gaps.append(replace(gap, first=min(max(gap.first, question.since), last), last=last))
+        if isinstance(gap, Gap) and gap.last >= question.since:
+            last = min(gap.last, now)
+            spans.setdefault(gap, []).append(Span(min(max(gap.first, question.since), last), last))
+    gaps = [joined for gap, gap_spans in spans.items() for joined in repeat(gap, gap_spans)]
+
     return Excerpt(
         connections=tuple(entry for entry in selected if isinstance(entry, Connection)),
         visits=tuple(entry for entry in selected if isinstance(entry, Visit)),
-        gaps=tuple(gaps),
+        gaps=tuple(sorted(gaps, key=lambda gap: gap.span)),
     )
 
 
@@ -156,7 +231,7 @@ def judge_rules(
             for grant in identities.list_grants(entry):
                 last_used[grant] = max(entry.last, last_used.get(grant, 0))
     open_grants = {grant for entry in open_connections for grant in identities.list_grants(entry)}
-    end_of_gaps = max((gap.last for gap in excerpt.gaps if gap.may_hide_admissions), default=0)
+    end_of_gaps = max((gap.last for gap in excerpt.gaps if gap.may_hide_use_of_rules), default=0)
 
     uses = []
     for grant in identities.policy.grants:

@@ -7,10 +7,12 @@ seconds since 1970, by the node's clock.
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from enum import StrEnum, auto
 from functools import cached_property
 from typing import Annotated, ClassVar, Final, Literal, NamedTuple, TypeVar
 
 from wesher.common.config.patterns import PatternIndex
+from wesher.common.config.ports import Ports
 from wesher.common.parsing.fields import Address, MemberName, Port, Subnet, Word
 from wesher.common.wording.text import replace_unprintable, shorten
 
@@ -24,6 +26,8 @@ MAX_CLOCK_ERROR_S: Final = 60
 
 MAX_SENT_ENTRIES: Final = 5000
 """Of each type, in one node's answer to wesher-owner. That many fit into a message."""
+
+_PROTOCOLS: Final[dict[int, str]] = {6: "tcp", 17: "udp"}  # by their IP protocol numbers
 
 _MAX_RULE_CHARS: Final = 200  # a rule may list a large group, or hundreds of ports
 
@@ -92,14 +96,21 @@ class Connection(Entry):
     is_admitted: bool
     rule: RuleText = ""
 
+    @property
+    def ports(self) -> Ports:
+        """The port as access rules see it, where 0 stands for the other protocols."""
+        return Ports.one(self.port, _PROTOCOLS.get(self.protocol, ""))
+
 
 @dataclass(frozen=True, kw_only=True)
 class Visit(Entry):
-    """A guest was connected to this hub from the public address `endpoint`."""
+    """A guest was connected to this hub from the public address `endpoint`. Unless it `is_confined` to private
+    networks, it may have gone to places that aren't recorded."""
 
     MAX_PAUSE_S: ClassVar[float] = 180  # a WireGuard session ends after this much silence
 
     endpoint: Address
+    is_confined: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,6 +123,48 @@ class Gap(Entry):
     @property
     def may_hide_admissions(self) -> bool:
         return self.reason not in ("refusals", "unrouted", "guests")
+
+    @property
+    def may_hide_use_of_rules(self) -> bool:
+        return self.may_hide_admissions and self.reason != "exit"
+
+
+class Seen(StrEnum):
+    """The kinds of `Sighting`."""
+
+    NODE = auto()  # another node was in the mesh
+    ADDRESS = auto()  # this host had an address outside the mesh
+    SUBNET = auto()  # it was a gateway
+    GUEST = auto()  # it served a guest that was added by hand
+    PUBLIC = auto()  # it recorded what its guests sent to another node's public address
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sighting:
+    """Something that a node has seen from `first` to `last`, which is None while it still does. The `kind` is one of
+    `Seen`, unless it comes from a later version."""
+
+    kind: Word
+    name: MemberName | None = None
+    network: Subnet
+    first: Time = 0
+    last: Time | None = None
+
+    def overlaps(self, first: int, last: int) -> bool:
+        """Return whether it may have been so at any time in that period, which may be by another node's clock."""
+        has_begun = self.first - MAX_CLOCK_ERROR_S <= last
+        return has_begun and (self.last is None or first <= self.last + MAX_CLOCK_ERROR_S)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Surroundings:
+    """All that a node has seen from `since` on, as far as it decides in whose record a connection ends up."""
+
+    since: Time
+    sightings: tuple[Sighting, ...] = ()
+
+    def select(self, *kinds: Seen) -> list[Sighting]:
+        return [sighting for sighting in self.sightings if sighting.kind in kinds]
 
 
 _E = TypeVar("_E", bound=Entry)
@@ -139,16 +192,25 @@ def repeat(entry: _E, spans: Iterable[Span]) -> list[_E]:
 class SearchRecord:
     """Ask a node for the entries since some time. The answer is an `Excerpt`.
 
-    sources      names and patterns; None selects everybody, and `addresses` add to them
-    protocol     only counts together with a `port`; 0 means both TCP and UDP
+    sources        names and patterns; None selects everybody, and `addresses` add to them
+    destinations   like `destination`, for any one of several. Version 1.0.0 ignores them
+    protocol       only counts together with a `port`; 0 means both TCP and UDP
+    with_nodes     whether the answer's surroundings list the other nodes, which are many in a large mesh
     """
 
     since: Time
     sources: tuple[MemberName, ...] | None = None
     addresses: tuple[Address, ...] = ()
     destination: Address | None = None
+    destinations: tuple[Address, ...] = ()
     port: Port = 0
     protocol: Port = 0
+    with_nodes: bool = False
+
+    @cached_property
+    def all_destinations(self) -> frozenset[Address]:
+        """The addresses in question, or none if any will do."""
+        return frozenset(self.destinations if self.destination is None else [self.destination])
 
     @cached_property
     def _patterns(self) -> PatternIndex[bool]:
@@ -156,10 +218,10 @@ class SearchRecord:
 
     def selects(self, entry: Entry) -> bool:
         """Return whether the entry is part of the answer, whatever its times are."""
-        if isinstance(entry, Visit) and (self.port or self.destination):
+        if isinstance(entry, Visit) and (self.port or self.all_destinations):
             return False
         if isinstance(entry, Connection):
-            if self.destination not in (None, entry.destination):
+            if self.all_destinations and entry.destination not in self.all_destinations:
                 return False
             if self.port and (self.port != entry.port or self.protocol not in (0, entry.protocol)):
                 return False
@@ -178,13 +240,14 @@ class SearchRecord:
 class Excerpt:
     """The entries that a search has found, each in the order of time. Apart from the `gaps`, it is complete.
 
-    `routed_since` is None if the node keeps no record.
+    `routed_since` is None if the node keeps no record, and `surroundings` also if it runs version 1.0.0.
     """
 
     connections: tuple[Connection, ...] = ()
     visits: tuple[Visit, ...] = ()
     gaps: tuple[Gap, ...] = ()
     routed_since: RoutedSince | None = None
+    surroundings: Surroundings | None = None
 
     def find_last_refusal(self) -> Connection | None:
         """Return the latest refusal of a source that has a name, or is not a node and so was selected by address."""

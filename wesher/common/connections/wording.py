@@ -30,6 +30,7 @@ _REASONS: Final = {
     "kernel": "the kernel could not count; see: sudo journalctl -u 'wesher-connections*'",
     "guests": "the guests' tunnels could not be read",
     "clock": "the clock was changed, so entries may have the wrong times",
+    "reach": "a new guest could reach a network before the recorder knew of it",
     "disk": "the record could not be written",
     "full": "the record of that day had reached its size limit",
     "overflow": "too many different connections",
@@ -38,12 +39,18 @@ _REASONS: Final = {
     "start": "the record does not go back that far",
     "unmanaged": "a node that runs by hand or in containers keeps no record",
     "damaged": "a file of the record is damaged",
+    "exit": "where a guest goes through an exit is only recorded for the other nodes' known public addresses",
+    "exempt": "wesher's own ports and the guests' DNS queries are not recorded",
     "results": "too many results; ask about fewer sources, or on the node itself",
     # From wesher-owner
     "unreachable": "the node could not be asked",
     "nologin": "this computer has no login for it; run there: sudo wesher connections",
     "skew": "its clock differs from this computer's, so its entries have other times",
     "unrouted": "it admitted no guest of a hub and didn't see their attempts, but no admitted connection is missing",
+    "former": "it has left the mesh, and its record with it",
+    "forgotten": "a node may have left the mesh with its record, and no other remembers who was in it then",
+    "detour": "its addresses outside the mesh are unknown, and a gateway or an exit may have led there",
+    "masquerade": "the source may have gone under the name of its hub or gateway; ask for that",
     "old": "its wesher is too old to keep a record",
 }
 
