@@ -10,19 +10,17 @@ from wesher.common.config.guests import DOMAIN
 from wesher.common.config.patterns import NameIndex
 from wesher.common.connections.arguments import Destination, find_address
 from wesher.common.connections.entries import SearchRecord
-from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import matches, suggest
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet import census
-from wesher.owner.fleet.connections import MeshRecord, add_unrouted_gap, name_guests, select_guest_nets
 from wesher.owner.fleet.guests import list_served
 from wesher.owner.fleet.members import list_members_without_login
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.remote.session import check_mesh
 from wesher.owner.remote.ssh import HostError
-from wesher.owner.survey.records import search_records
+from wesher.owner.survey.records import search_mesh
 from wesher.owner.survey.survey import read_all_facts
 from wesher.owner.views.connections import describe_record, record_to_json
 
@@ -52,8 +50,8 @@ def show_connections(project: Project, source: str, destination: Destination, si
         patterns = expand_word(inventory, source)
 
     with project.open_session() as session:
-        # A name may be that of a guest which only its hub knows, and any node may be a hub.
-        session.log_in(selection.logins if patterns is None else logins)
+        # Any node may be a hub that alone knows a guest's name, or may have been a gateway to the destination.
+        session.log_in(logins)
         facts = read_all_facts(session, inventory, session.hosts)
         for name, node in facts.items():
             try:
@@ -71,15 +69,8 @@ def show_connections(project: Project, source: str, destination: Destination, si
         if patterns is not None:
             question = _narrow(question, patterns, guests, facts)
 
-        now = int(clock.wall())
-        excerpts = search_records(session, question, names, facts, now)
-        asked_guests = list(guests) if question.sources is None else question.addresses
-        guest_nets = select_guest_nets(inventory, asked_guests)
-        for name, excerpt in excerpts.items():
-            other_nets = [net for hub, net in guest_nets.items() if hub.lower() != name.lower()]
-            excerpts[name] = add_unrouted_gap(name_guests(excerpt, guests), other_nets, since, now)
-
-        record = MeshRecord(since, now, excerpts)
+        targets = selection.patterns if destination.name else None
+        record = search_mesh(session, file, facts, question, names=names, targets=targets, guests=guests)
         if as_json:
             terminal.show_json(record_to_json(record, patterns))
         else:
@@ -89,11 +80,12 @@ def show_connections(project: Project, source: str, destination: Destination, si
 
         # A typo mustn't pass for proof that nobody connected. But it is no error, because the device may be long gone.
         known = [*logins, *members, *guests.values(), *(served.guest.name.raw for served in list_served(facts))]
+        known += [name for name, _ in record.other_gaps]
         is_empty = not record.connections and not record.visits
         if is_empty and patterns is not None and not NameIndex(known).select(patterns):
             hint = suggest(source, [*(str(Name(name)) for name in known), *inventory.groups])
             terminal.warn(f"no known node or guest matches {source}{hint}")
-        session.require(selection.chosen or session.hosts, "the answer is incomplete")
+        session.require(record.excerpts if selection.chosen else session.hosts, "the answer is incomplete")
 
 
 def _narrow(

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 from privhelper.addressing import Address, Network
-from wesher.common.connections.entries import Connection, Excerpt, Gap, Visit
+from wesher.common.connections.entries import Connection, Excerpt, Gap, SearchRecord, Seen, Visit
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.wording.text import Name
+from wesher.owner.fleet.former_nodes import UNKNOWN_NODE
 
 
 @dataclass(frozen=True)
 class MeshRecord:
     """What the nodes have recorded from `since` to `until`, by their names. A node that couldn't be asked has an
-    excerpt too, which is one gap."""
+    excerpt too, which is one gap. The `other_gaps` are those that no present node's excerpt has."""
 
     since: int
     until: int
     excerpts: Mapping[str, Excerpt]
+    other_gaps: Sequence[tuple[str, Gap]] = ()
 
     @cached_property
     def connections(self) -> Sequence[tuple[str, Connection]]:
@@ -33,7 +35,8 @@ class MeshRecord:
 
     @cached_property
     def gaps(self) -> Sequence[tuple[str, Gap]]:
-        return [(node, gap) for node, excerpt in self.excerpts.items() for gap in excerpt.gaps]
+        pairs = [(node, gap) for node, excerpt in self.excerpts.items() for gap in excerpt.gaps]
+        return [*pairs, *self.other_gaps]
 
 
 def name_guests(excerpt: Excerpt, guests: Mapping[Address, str]) -> Excerpt:
@@ -46,6 +49,24 @@ def name_guests(excerpt: Excerpt, guests: Mapping[Address, str]) -> Excerpt:
         else:
             connections.append(entry)
     return replace(excerpt, connections=tuple(connections))
+
+
+def list_masquerades(
+    inventory: Inventory, guests: Collection[Address], answers: Mapping[str, Excerpt], question: SearchRecord, now: int
+) -> Iterator[tuple[str, Gap]]:
+    """Yield a gap for each source in question that other nodes may have taken for its hub or gateway: a guest that was
+    added by hand, or an address that is neither a node's nor one of the file's `guests`."""
+    for address in question.addresses:
+        if address not in guests and inventory.net is not None and address not in inventory.net:
+            yield UNKNOWN_NODE, Gap(first=question.since, last=now, address=address, reason="masquerade")
+
+    for hub, excerpt in answers.items():
+        if not question.sources or Name(hub) in question.sources or excerpt.surroundings is None:
+            continue
+        for sighting in excerpt.surroundings.select(Seen.GUEST):
+            gap = Gap(source=sighting.name, address=sighting.network.network_address, reason="masquerade")
+            if question.selects(gap):
+                yield hub, replace(gap, first=max(sighting.first, question.since), last=min(sighting.last or now, now))
 
 
 def select_guest_nets(inventory: Inventory, addresses: Collection[Address]) -> dict[str, Network]:

@@ -9,6 +9,7 @@ from wesher.common.connections.entries import Connection, Gap, Visit
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.fleet.connections import MeshRecord
+from wesher.owner.fleet.former_nodes import UNKNOWN_NODE
 
 _Entries = Sequence[tuple[str, Connection | Visit | Gap]]
 
@@ -19,10 +20,10 @@ def describe_record(record: MeshRecord) -> list[terminal.Shown]:
     gaps = record.gaps
 
     # Many nodes may have the same gap, as when none of them has rules.
-    nodes_by_gap: dict[tuple[str, ...], list[Name]] = {}
+    nodes_by_gap: dict[tuple[str, ...], list[str]] = {}
     for node, gap in gaps:
-        nodes_by_gap.setdefault(wording.to_row(gap), []).append(Name(node))
-    gap_rows = [(", ".join(map(str, nodes)), *row) for row, nodes in nodes_by_gap.items()]
+        nodes_by_gap.setdefault(wording.to_row(gap), []).append(node if node == UNKNOWN_NODE else str(Name(node)))
+    gap_rows = [(", ".join(nodes), *row) for row, nodes in nodes_by_gap.items()]
 
     covered = abbreviate_list([Name(node) for node in record.excerpts])
     conclusion = wording.conclude(
