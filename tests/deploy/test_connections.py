@@ -143,7 +143,7 @@ def test_the_guide(team: Team) -> None:
     assert seen == {("db1", 5432, False), ("db1", 443, True), ("hub1", 443, True)}
     device = f"192.168.77.{100 + team.devices['bob-phone'].number}"
     assert {(visit["source"], visit["endpoint"]) for visit in answer["visits"]} == {("bob-phone", device)}
-    assert list_gaps(ask(team, "", since)) == {("web1", "unfiltered"), ("old1", "old")}
+    assert list_gaps(ask(team, "", since)) == {("web1", "unfiltered"), ("old1", "old"), ("hub1", "exit")}
     assert "No such connection was made" in team.run(f"wesher-owner connections --from hub1 --to db1 --since {since}")
 
     commands = pages.CONNECTIONS.find("sudo wesher connections").replace("10.70.0.12", team.addresses["bob-phone"])
