@@ -132,7 +132,7 @@ class Recorder:
 
         self._ledger = Ledger(directory, earlier or State(since=now, until=now), _log)
         if earlier is not None and (reason := self._explain_absence(earlier, mark)):
-            self._ledger.add([Gap(reason=reason)], *sorted((earlier.until, now)))
+            self._ledger.add([Gap(reason=reason)], min(earlier.until, now), max(earlier.until, now))
         self.collect()
         self.save()
         self._ledger.expire(settings.parse("keep-connections"))

@@ -99,7 +99,7 @@ def _rewind_gaps(entries: Sequence[Entry], now: int) -> list[Entry]:
     changes = [entry for entry in entries if isinstance(entry, Gap) and entry.reason == "clock"]
     set_back_at = max((gap.first for gap in changes if gap.first <= horizon < gap.last), default=now)
 
-    rewound = []
+    rewound: list[Entry] = []
     for entry in entries:
         if isinstance(entry, Gap) and entry.last > horizon and entry.reason != "damaged":  # that covers a whole day
             rewound.append(replace(entry, first=min(entry.first, set_back_at), last=set_back_at))
