@@ -15,12 +15,14 @@ from tests.unit.owner.fake_hosts import NET
 from tests.unit.owner.model.meaning import PORTS, Right
 from tests.unit.owner.model.nodes import RECORD_DIRECTORY, Node
 from tests.unit.owner.model.team import Team
-from wesher.admin.connections.files import State
+from wesher.admin.connections.files import State, read_state
 from wesher.admin.connections.identities import Identities
 from wesher.common.config.settings import Settings
+from wesher.common.connections.entries import Surroundings
 from wesher.common.policy.policy import Policy
 from wesher.common.wording.text import Name
 from wesher.gateway.roster import Roster
+from wesher.recorder import surroundings
 from wesher.recorder.counters import Flow, Stage, Tally
 from wesher.recorder.ledger import Ledger
 from wesher.recorder.reading import list_connections
@@ -56,7 +58,10 @@ def connect_everybody(team: Team) -> Iterator[Admission]:
         identities = Identities(NET, Policy.of(Settings(node.settings)), names, Roster(guests=own_guests))
         now = int(node.read_clock(team.world.now))
         (node.directory / RECORD_DIRECTORY).mkdir(exist_ok=True)
-        ledger = Ledger(str(node.directory / RECORD_DIRECTORY), State(since=0, until=now), log=lambda _: None)
+        directory = str(node.directory / RECORD_DIRECTORY)
+        state = read_state(directory) or State(since=0, until=now, surroundings=Surroundings(since=0))
+        seen = surroundings.update(state.surroundings, surroundings.list_sightings(identities, (), ()), now, 0)
+        ledger = Ledger(directory, State(since=0, until=now, surroundings=seen), log=lambda _: None)
         ledger.add(list_connections(tallies, identities, identities), now, now)
         assert ledger.save(ledger.state)
 
