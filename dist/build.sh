@@ -273,7 +273,8 @@ add_wesher() {
   { sed "s/@RELEASE@/$release/; s/@MACHINE@/${machines[$1]}/" "$checkout/dist/release/header.sh" &&
     printf '#%079d\n' {1..200} && echo '#archive'; } >"$tree/header.sh"
   install -m 755 "$checkout/dist/release/take-over.sh" "$tree"
-  install -m 644 "$checkout"/dist/{release/{purge,obstacles}.sh,systemd/default} "$tree"
+  install -m 644 "$checkout"/dist/{release/purge.sh,systemd/default} "$tree"
+  print_obstacles | install -m 644 /dev/stdin "$tree/obstacles.sh"
   for row in sysusers tmpfiles modules-load; do
     install -Dm 644 "$checkout/dist/systemd/$row.conf" "$usr/lib/$row.d/wesher.conf"
   done
@@ -350,7 +351,13 @@ print_preinst() {
   { cat "$checkout/wesher/common/config/env_file.py" &&
     sed "s/@VARIABLES@/$variables/" "$checkout/dist/release/check-settings.py"; } >"$work/check-settings.py"
   sed -e "s/@FORMAT@/$1/" -e "/^@CHECK_SETTINGS@\$/{r $work/check-settings.py" -e 'd}' "$checkout/dist/release/preinst.sh"
-  cat "$checkout/dist/release/obstacles.sh"
+  print_obstacles
+}
+
+# Print the script that decides whether an upgrade may begin, with the Python that it runs.
+print_obstacles() {
+  sed -e "/^@CHECK_GATEWAY@\$/{r $checkout/wesher/common/policy/implied.py" \
+    -e "r $checkout/dist/release/check-gateway.py" -e 'd}' "$checkout/dist/release/obstacles.sh"
 }
 
 pack_deb() {

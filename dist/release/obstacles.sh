@@ -42,3 +42,32 @@ for published in /run/wesher-priv/settings*/*.json; do
       "when SELinux forbids that, and this kernel can't keep them by itself; boot Linux 6.9 or newer, and try again"
   fi
 done
+
+# Before 1.1, a gateway's rules without a destination also opened its subnets.
+find_closing_subnets() {
+  /opt/wesher/current/bin/python -I - 2>/dev/null <<'PYTHON'
+@CHECK_GATEWAY@
+PYTHON
+}
+
+may_be_gateway_with_rules() {
+  for settings in /etc/default/wesher /etc/default/wesher-*; do
+    [ "$(grep -Ecs "^[[:space:]]*WESHER_(ALLOW|ROUTES)=[\"']?[^\"'[:space:]]" "$settings")" -lt 2 ] 2>/dev/null ||
+      [ ! -f "$settings" ] || return 0
+  done
+  return 1
+}
+
+case $(readlink /opt/wesher/current) in 0.* | 1.0.*)
+  if [ -x /opt/wesher/current/bin/python ]; then
+    status=0
+    closing=$(find_closing_subnets) || status=$?
+    [ $status != 3 ] || obstacle "$closing"
+    # A build from before 1.0.0 was final lacks the modules for that check.
+    if [ $status != 0 ] && may_be_gateway_with_rules && ! ls /run/wesher.close-subnets* >/dev/null 2>&1; then
+      obstacle "in the new release, a rule without a destination only opens this node itself, and not its subnets; add" \
+        "a rule such as anna:192.168.7.0/24:22 for what should stay open there, run" \
+        "\`sudo touch /run/wesher.close-subnets\`, and upgrade again"
+    fi
+  fi
+esac

@@ -491,8 +491,9 @@ def address(project: Project, node: str, address: Address, *, yes: bool) -> None
 
 @cli.command()
 @click.argument("words", nargs=-1, required=True, metavar="[NODES]... FILES...", type=click.Path())
+@click.option("--yes", is_flag=True, help="Agree to what the release closes or opens behind the gateways.")
 @click.pass_obj
-def upgrade(project: Project, words: Sequence[str]) -> None:
+def upgrade(project: Project, words: Sequence[str], *, yes: bool) -> None:
     """Upgrade one node at a time, with the relays last.
 
     Pass one release file for each architecture and format in your mesh. If the mesh file names a publisher, SHA256SUMS
@@ -503,7 +504,7 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
     """
     from wesher.owner.commands import upgrade as upgrading
 
-    upgrading.upgrade(project, words)
+    upgrading.upgrade(project, words, yes=yes)
 
 
 @cli.command(context_settings={"allow_interspersed_args": False})

@@ -46,7 +46,7 @@ def leave_out_former_guests(
 
 def locate(client: Client) -> Target:
     """Return what `client` is connected to."""
-    return Target.at(client.port, client.local)
+    return Target.at(client.port, client.local, is_own=is_of_this_host(client.local))
 
 
 def describe_closed_ports(old: Policy, new: Policy, listening: Mapping[str, Collection[int]]) -> list[str]:

@@ -29,7 +29,8 @@ from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.common.config.ports import ALL_TRAFFIC
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
-from wesher.common.policy.grants import FromNode
+from wesher.common.host.addresses import is_of_this_host
+from wesher.common.policy.grants import FromNode, Target
 from wesher.common.ranges import merge_ranges
 from wesher.common.wire.extensions import (
     ExtensionMessage,
@@ -246,7 +247,10 @@ def _list_open_ports(
 ) -> tuple[tuple[int, int], ...] | None:
     """Return the ranges of TCP ports that the access rules open to `peer`, or None if it may send anything."""
     policy = make_policy(pinned.allow, pinned.guests)
-    ports = policy.find_open_ports(FromNode(peer.name), None if destination is None else ip_network(destination))
+    place = Target()
+    if destination is not None:
+        place = Target(destination=ip_network(destination), is_own=is_of_this_host(destination))
+    ports = policy.find_open_ports(FromNode(peer.name), place)
     return None if ports == ALL_TRAFFIC else merge_ranges(ports.select("tcp"))
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from wesher.common.config.mistakes import refuse_mistakes
+from wesher.common.config.names import parse_aliases, resolve_destinations
 from wesher.common.config.options import (
     DAEMON_OPTIONS,
     FALSE_VALUES,
@@ -75,6 +76,8 @@ def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dic
         option, operator, value = _parse_assignment(word)
         variable = option.env_var
         old_value = changes.get(variable, settings.get(variable, ""))
+        if option.name == "allow":
+            value = _write_out_aliases(value, {**settings, **changes}.get("WESHER_ALIASES", ""))
         if operator == "+":
             changes[variable] = add_items(option, old_value, value)
         elif operator == "-":
@@ -91,6 +94,23 @@ def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dic
             "without any rule, every node can reach every port; write allow= for that, or allow=none to admit nobody"
         )
     return changes
+
+
+def _write_out_aliases(allow: str, aliases: str) -> str:
+    """Return the rules with an address in place of each destination that is one of the `aliases`. Raises ValueError if
+    that stands for a node."""
+    try:
+        by_name = {alias.name: alias for alias in parse_aliases(aliases)}
+    except ValueError:  # there are none, or `check_settings` will name the mistake
+        return allow
+
+    rules = []
+    for item in allow.split(","):
+        for node, rule in resolve_destinations(item, by_name):
+            if node:
+                raise ValueError(f"allow: the destination of {item} is the node {node}; give that node the rule {rule}")
+            rules.append(rule)
+    return ",".join(rules)
 
 
 class _Assignment(NamedTuple):

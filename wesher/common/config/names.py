@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
@@ -48,6 +48,30 @@ def find_split_domain(domains: Iterable[SplitDomain], name: str) -> SplitDomain 
 def describe_target(alias: Alias) -> str:
     """Return the node or the address that an alias stands for."""
     return alias.node or str(alias.address)
+
+
+def resolve_destinations(item: str, aliases: Mapping[str, Alias]) -> Iterator[tuple[str, str]]:
+    """Yield the access rules in an item of `allow` without aliases, each after the node that it is limited to, or "".
+
+    With `nas=192.168.7.20` and `wiki=web1`, `bob:nas:445` becomes `bob:192.168.7.20:445`, and `bob:wiki:443` becomes
+    `bob:443` on web1. Whatever is no alias stays as it is, mistakes included.
+    """
+    names, _, targets = item.partition(":")
+    parts = [target.partition(":") for target in targets.split("//")]
+    found = [aliases.get(word.lower().removesuffix(f".{DOMAIN}")) for word, _, _ in parts]
+    if not any(found):
+        yield "", item
+        return
+
+    for (word, colon, ports), alias in zip(parts, found, strict=True):
+        is_port_range = not colon and re.fullmatch("[0-9-]+", word)  # 8000-8099 would be a valid alias too
+        if alias is None or is_port_range:
+            yield "", f"{names}:{word}{colon}{ports}"
+        elif alias.address is None:
+            yield alias.node, f"{names}{colon}{ports}"
+        else:
+            address = f"[{alias.address}]" if alias.address.version == 6 else alias.address
+            yield "", f"{names}:{address}{colon}{ports}"
 
 
 def parse_aliases(text: str) -> tuple[Alias, ...]:

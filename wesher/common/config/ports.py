@@ -25,7 +25,11 @@ _HINTS: Final = (
     (rf"(?![0-9-]+/).*{_PROTOCOL}.*", "put the protocol after each port, as in 5432/tcp+53/udp, or use */tcp"),
     (r"[0-9]+(?::|\.\.)[0-9]+", "use a dash for a range, as in 8000-8099"),
     (r"[a-z0-9]*:[a-f0-9]*:.*", "an IPv6 destination needs brackets, as in ci:[fd00::/64]:443"),
-    (r"[a-z][^:]*:.*", "a rule is NAMES:PORTS, and names a group of the mesh file as in @admins:22"),
+    (
+        r"[a-z][^:]*:.*",
+        "a rule is NAMES[:DESTINATION]:PORTS, as in @admins:22, and its destination is an address or, in the mesh file "
+        "and for `wesher set`, a name from aliases",
+    ),
 )
 """The fixes for ports as other firewalls have them, by a pattern for all of the text."""
 

@@ -33,6 +33,7 @@ from wesher.common.config.changes import (
     respell_setting,
 )
 from wesher.common.config.mistakes import NAME_PATTERN
+from wesher.common.config.names import resolve_destinations
 from wesher.common.config.options import (
     Option,
 )
@@ -45,6 +46,7 @@ from wesher.common.mesh_file.inventory import (
     LOGIN_KEYS,
     Inventory,
     check_node_name,
+    matches,
     require_list,
     suggest,
     take_inventory,
@@ -53,7 +55,7 @@ from wesher.common.mesh_file.names import collect_aliases
 from wesher.common.mesh_file.rules import RuleReader, fit_rules
 from wesher.common.mesh_file.syntax import NEWER_WESHER, decode_mesh_file, locating, parse_toml
 from wesher.common.policy.exit_filter import DEFAULT_PUBLIC_PORTS
-from wesher.common.policy.grants import Grant, contains
+from wesher.common.policy.grants import Grant, Target, contains
 from wesher.common.policy.policy import Policy
 from wesher.common.ranges import Ranges, merge_ranges
 from wesher.common.wire.endpoint import is_private
@@ -356,13 +358,27 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
 
     inventory = take_inventory(tables, locate)
     rules = RuleReader(inventory)
-    sections = [_read_section(title, table, inventory, rules, locate) for title, table in tables.items()]
-    aliases = {
-        section.title: Settings().with_values(section.values).aliases
-        for section in sections
-        if section.values.get("aliases")
-    }
-    file = MeshFile(inventory, sections, collect_aliases(aliases, inventory, tables, locate))
+
+    # The aliases come first, because a rule in any section can have one as its destination.
+    aliases_by_section = {}
+    for title, table in tables.items():
+        if isinstance(table, dict) and "aliases" in table:
+            with locate(title, "aliases"):
+                value = _format_value("aliases", table["aliases"], rules)
+            aliases_by_section[title] = Settings().with_values({"aliases": value}).aliases
+    aliases = collect_aliases(aliases_by_section, inventory, tables, locate)
+
+    sections = []
+    for title, table in tables.items():
+        tables_by_node = _resolve_destinations(title, table, aliases, locate)
+        section = _read_section(title, table, inventory, rules, locate)
+        sections.append(section)
+        for node, own_table in tables_by_node.items():
+            with locate(title, next(iter(own_table))):
+                if not matches(section.patterns, node):
+                    raise ValueError(f"a rule's destination is an alias of {node}, so move it to that node's section")
+            sections.append(_read_section(title, own_table, inventory, rules, locate)._replace(patterns=[node]))
+    file = MeshFile(inventory, sections, aliases)
 
     for via, served in inventory.guest_nets.items():
         with locate(via, "guest-net"):
@@ -396,6 +412,37 @@ def _check_guest_net(file: MeshFile, net: Network) -> None:
                     raise ValueError(
                         f'{net} overlaps {subnet} in ["{section.title}"]; guests need a network of their own'
                     )
+
+
+def _resolve_destinations(
+    title: str, table: Any, aliases: Mapping[str, Alias], locate: Locate
+) -> dict[str, dict[str, list[str]]]:
+    """Replace the aliases in the rules and assertions of a section's `table`, since nodes only take addresses.
+
+    A rule whose destination is a node only concerns that node. Move those to a further table for each node, and return
+    these. Raises ValueError for a mistake.
+    """
+    tables_by_node: dict[str, dict[str, list[str]]] = {}
+    if not aliases or not isinstance(table, dict):
+        return tables_by_node
+
+    for key in ("allow", *_ASSERTIONS):
+        value = table.get(key)
+        with locate(title, key):
+            texts = value.split(",") if isinstance(value, str) and key == "allow" else value
+            if not isinstance(texts, list):
+                continue
+            resolved = [part for text in require_list(key, texts) for part in resolve_destinations(text, aliases)]
+            if resolved == [("", text) for text in texts]:
+                continue
+            if isinstance(value, str) and len(texts) > 1:
+                raise ValueError("with an alias, allow must be a list, with each rule as a string of its own")
+
+        table[key] = [rule for node, rule in resolved if not node]
+        for node, rule in resolved:
+            if node:
+                tables_by_node.setdefault(node, {}).setdefault(key, []).append(rule)
+    return tables_by_node
 
 
 def _read_section(title: str, table: Any, inventory: Inventory, rules: RuleReader, locate: Locate) -> Section:
@@ -551,7 +598,7 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
             patterns += section.patterns
     patterns_with_rules = NameIndex(patterns)
 
-    list_wrong_sources = cache(_list_wrong_sources)  # most nodes share their policy with others
+    find_wrong_sources = cache(list_wrong_sources)  # most nodes share their policy with others
     for section in file.sections:
         nodes = _narrow(section.patterns, patterns_with_rules) if section.assertions else []
         for (kind, assertion), node in product(section.assertions, nodes):
@@ -562,16 +609,20 @@ def _check_assertions(file: MeshFile, locate: Locate) -> None:
 
                 policy = file.select_policy(node)
                 is_single_node = not node.endswith("*") and node not in file.inventory.guests
-                for source in list_wrong_sources(policy, assertion, is_must_allow=is_must_allow):
+                for source in find_wrong_sources(policy, assertion, is_must_allow=is_must_allow):
                     if is_single_node and source == node:  # no rule applies to a node's connections to itself
                         continue
-                    access = _describe_wrong_access(assertion, is_must_allow=is_must_allow)
+                    access = describe_wrong_access(assertion, is_must_allow=is_must_allow)
                     cause = "" if policy.is_filtering else ", which has no access rules"
                     hint = _make_hint(file, source, node)
+                    on_gateway = Target(assertion.target.ports)
+                    if is_must_allow and policy.allows(policy.interpret(source), on_gateway):
+                        rule = assertion.with_names([source])
+                        hint = f'; a rule without a destination only opens the node itself, so add "{rule}" to allow'
                     raise ValueError(f"the assertion fails: {source} {access} on {node}{cause}{hint}")
 
 
-def _list_wrong_sources(policy: Policy, assertion: Grant, *, is_must_allow: bool) -> list[str]:
+def list_wrong_sources(policy: Policy, assertion: Grant, *, is_must_allow: bool) -> list[str]:
     """Return the names and patterns for which the `policy` breaks a must-allow or a must-deny."""
     name_lists = dict.fromkeys(grant.names for grant in policy.grants)
     sources = _narrow(assertion.names, NameIndex(chain.from_iterable(name_lists)))
@@ -580,7 +631,7 @@ def _list_wrong_sources(policy: Policy, assertion: Grant, *, is_must_allow: bool
     return [source for source in sources if policy.allows_any(policy.interpret(source), assertion.target)]
 
 
-def _describe_wrong_access(assertion: Grant, *, is_must_allow: bool) -> str:
+def describe_wrong_access(assertion: Grant, *, is_must_allow: bool) -> str:
     if is_must_allow:
         return f"cannot reach {assertion.target}"
     return f"can reach {assertion.target}".replace("every port", "a port")

@@ -13,11 +13,12 @@ from wesher.common.wire.limits import DIGEST_SIZE
 
 
 @lru_cache(maxsize=64)  # any member can ask for it
-def digest_policy(policy: Policy) -> bytes:
+def digest_policy(policy: Policy, *, implies_subnets: bool = False) -> bytes:
     """Return a hash of what the rules allow, and of the names and addresses of the guests that they admit.
 
     The hash doesn't depend on the order of the rules, on how names and ports are spread over them, or on whatever a
-    broader rule already allows.
+    broader rule already allows. `implies_subnets` gives the hash of wesher 1.0, for which a rule without a destination
+    is broader than one with.
     """
     grants = policy.grants if policy.is_filtering else []
     positions_by_name: dict[str, list[int]] = {}
@@ -28,10 +29,10 @@ def digest_policy(policy: Policy) -> bytes:
     # A large group's members have the same grants, so work out what those open only once.
     destinations = list(dict.fromkeys(grant.target.destination for grant in grants))
     numbers = [destinations.index(grant.target.destination) for grant in grants]
-    enclosing = [
-        [number for number, outer in enumerate(destinations) if Target(destination=outer).applies_to(inner)]
-        for inner in destinations
-    ]
+    enclosing = []
+    for destination in destinations:
+        inner = Target(destination=destination, is_own=implies_subnets)
+        enclosing.append([n for n, outer in enumerate(destinations) if Target(destination=outer).applies_to(inner)])
 
     @cache
     def describe_own_access(positions: tuple[int, ...], inherited_positions: frozenset[int]) -> list[str]:

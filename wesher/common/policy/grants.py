@@ -40,44 +40,46 @@ def contains(outer: Network, inner: Network) -> bool:
 
 
 class Target(NamedTuple):
-    """Some ports at a `destination`, which is part of a subnet.
+    """Some ports at a `destination`, which is part of a subnet or, if it is None, the node itself.
 
-    In a grant, a missing destination means the node and all its subnets. In a question, it means the node itself.
+    In a question, `is_own` says that the destination is one of the node's own addresses. A gateway's address in its
+    subnet is open to whoever has a rule for either.
     """
 
     ports: Ports = ALL_TRAFFIC
     destination: Network | None = None
+    is_own: bool = False
 
     @classmethod
-    def at(cls, port: int, address: Address | None = None) -> Target:
+    def at(cls, port: int, address: Address | None = None, *, is_own: bool = False) -> Target:
         """Return one TCP port of the node itself, or of the host at `address`."""
-        return cls(Ports.one(port, "tcp"), None if address is None else ip_network(address))
+        return cls(Ports.one(port, "tcp"), None if address is None else ip_network(address), is_own)
 
     @property
     def has_all_ports(self) -> bool:
         return self.ports == ALL_TRAFFIC
 
-    def applies_to(self, destination: Network | None) -> bool:
-        """Return whether this target's destination includes all of that one."""
+    def applies_to(self, other: Target) -> bool:
+        """Return whether this target's destination includes all of the other one's, whatever their ports are."""
         if self.destination is None:
-            return True
-        return destination is not None and contains(self.destination, destination)
+            return other.destination is None or other.is_own
+        return other.destination is not None and contains(self.destination, other.destination)
 
     def intersect(self, other: Target) -> Target | None:
         """Return what the two targets have in common, or None if that is nothing."""
-        if self.applies_to(other.destination):  # if two networks overlap, one contains the other
-            destination = other.destination
-        elif other.applies_to(self.destination):
-            destination = self.destination
+        if self.applies_to(other):  # if two networks overlap, one contains the other
+            narrower = other
+        elif other.applies_to(self):
+            narrower = self
         else:
             return None
 
         if other.has_all_ports:
-            return Target(self.ports, destination)
+            return narrower._replace(ports=self.ports)
         if self.has_all_ports:
-            return Target(other.ports, destination)
+            return narrower._replace(ports=other.ports)
         ports = self.ports & other.ports
-        return Target(ports, destination) if ports else None
+        return narrower._replace(ports=ports) if ports else None
 
     def __str__(self) -> str:
         """Return words such as `ports 80, 443 of 192.168.7.0/24`."""

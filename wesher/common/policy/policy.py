@@ -1,4 +1,4 @@
-"""What one node lets in.
+"""What one node lets in. A rule opens the node itself or, if it has a destination, that part of a subnet.
 
 This is the only code that evaluates access rules. `plan`, `access`, `why`, the report, the assertions and the lock-out
 guard all ask it, and launcher/wireguard/access_table.py and gateway/rules.py compile its grants for the kernel.
@@ -19,7 +19,7 @@ from wesher.common.caches import cache_per_node
 from wesher.common.config.guests import GuestAddress, leave_out_guests, select_guest_nets
 from wesher.common.config.options import NOBODY, describe_value, parse_access_rules
 from wesher.common.config.patterns import NameIndex, PatternIndex
-from wesher.common.config.ports import ALL_PORTS, ALL_TRAFFIC, Ports
+from wesher.common.config.ports import ALL_PORTS, ALL_TRAFFIC, NO_PORTS, Ports
 from wesher.common.config.settings import Settings
 from wesher.common.config.start_options import StartOptions
 from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, Source, Target
@@ -28,12 +28,15 @@ from wesher.common.policy.grants import STRANGER, FromGuest, FromNode, Grant, So
 class _Access:
     """The grants that admit some source. It remembers its answers, since a thousand sources may ask the same."""
 
-    def __init__(self, grants: Sequence[Grant]) -> None:
+    def __init__(self, grants: Sequence[Grant], *, is_filtered: bool) -> None:
         self.grants = grants
+        self._is_filtered = is_filtered
         self.targets = list(dict.fromkeys(grant.target for grant in grants))
         self._closed_ports: dict[Target, Ports] = {}
 
     def find_closed_ports(self, target: Target) -> Ports:
+        if not self._is_filtered:
+            return NO_PORTS
         ports = self._closed_ports.get(target)
         if ports is None:
             ports = self._closed_ports[target] = _find_uncovered(target, self.targets)
@@ -161,12 +164,13 @@ class Policy:
 
     @cached_property
     def is_wide_open(self) -> bool:
-        """Whether every node reaches every port. A rule such as `*` opens as much as having no rules does."""
+        """Whether every node reaches every port of this one, as without rules or with a rule such as `*`."""
         return self.allows(FromNode("*"), Target(ALL_PORTS))
 
     @cached_property
     def grants(self) -> Sequence[Grant]:
-        """One grant for each rule. A node without rules has the grant `*`, and one with `allow=none` has none."""
+        """One grant for each rule, or none for `allow=none`. A node without rules has the grant `*`, although its
+        subnets are open too."""
         if not self.rules:
             return [Grant(("*",))]
         return [Grant.of(rule) for rule in self.rules if rule != NOBODY]
@@ -210,7 +214,7 @@ class Policy:
 
         @cache
         def share(positions: tuple[int, ...]) -> _Access:
-            return _Access([self.grants[position] for position in positions])
+            return _Access([self.grants[position] for position in positions], is_filtered=self.is_filtering)
 
         @cache_per_node
         def find(source: Source) -> _Access:
@@ -255,17 +259,24 @@ class Policy:
         """Return the ports of `target` that are closed to `source` at any address of its destination."""
         return self._find_access(source).find_closed_ports(target)
 
-    def find_open_ports(self, source: Source, destination: Network | None = None) -> Ports:
-        """Return the ports that are open to `source` on the node itself, or at every address of `destination`."""
-        return ALL_TRAFFIC - self.find_closed_ports(source, Target(ALL_TRAFFIC, destination))
+    def find_open_ports(self, source: Source, place: Target = Target()) -> Ports:  # noqa: B008 - it is immutable
+        """Return the ports of `place` that are open to `source` at every address. The default is the node itself."""
+        return place.ports - self.find_closed_ports(source, place)
 
     def allows(self, source: Source, target: Target) -> bool:
         """Return whether `source` reaches all of `target`."""
         return not self.find_closed_ports(source, target)
 
     def allows_any(self, source: Source, target: Target) -> bool:
-        """Return whether `source` reaches any part of `target`. Without a destination, the subnets count too."""
-        return any(target.intersect(granted) for granted in self.list_targets(source))
+        """Return whether `source` reaches any part of `target`. Without a destination, the subnets count too, so that
+        an assertion such as must-deny = ["ci"] leaves no way in."""
+        if not self.is_filtering:
+            return True
+        for granted in self.list_targets(source):
+            place = granted.destination if target.destination is None else target.destination
+            if target._replace(destination=place).intersect(granted):
+                return True
+        return False
 
     @cached_property
     def exposed_ports(self) -> Ports:
@@ -284,11 +295,13 @@ class Policy:
 
     def without_protocols(self) -> Policy:
         """Return the policy that opens each of this one's ports for both TCP and UDP."""
-        grants = [Grant(names, Target(ports.without_protocols(), subnet)) for names, (ports, subnet) in self.grants]
+        grants = [Grant(names, target._replace(ports=target.ports.without_protocols())) for names, target in self.grants]
         return replace(self, rules=Policy.granting(grants).rules)
 
     def restrict_to(self, subnet: Network) -> Policy:
         """Return what this node, as a gateway, lets into `subnet`. Each grant has a destination within that."""
+        if not self.is_filtering:
+            return replace(self, rules=(Grant(("*",), Target(ALL_TRAFFIC, subnet)).to_rule(),))
         grants = []
         for grant in self.grants:
             if target := grant.target.intersect(Target(ALL_TRAFFIC, subnet)):
@@ -308,7 +321,10 @@ class Policy:
 
         gains = []
         unchanged_grants = set(since.grants) if since.guest_names <= self.guest_names else set()
-        for grant in self.grants:
+        grants = list(self.grants)
+        if not self.is_filtering:
+            grants += [Grant(("*",), Target(ALL_TRAFFIC, subnet)) for subnet in self.subnets]
+        for grant in grants:
             if grant in unchanged_grants:
                 continue
             names_by_ports: dict[Ports, list[str]] = {}
@@ -418,9 +434,9 @@ def _find_uncovered(wanted: Target, granted: Sequence[Target]) -> Ports:
     open_ports = []
     partial_targets = []
     for target in granted:
-        if target.applies_to(wanted.destination):
+        if target.applies_to(wanted):
             open_ports.append(target.ports)
-        elif wanted.applies_to(target.destination):
+        elif target.destination is not None and wanted.applies_to(target):
             partial_targets.append(target)
 
     ports = wanted.ports - Ports.union(open_ports)

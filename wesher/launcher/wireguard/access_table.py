@@ -10,6 +10,8 @@
     from a node that a rule names, for its ports and destination if any   accepted
     anything else, including packets for containers and subnets           dropped
 
+A rule without a destination only matches packets for this host's own addresses, which include its published ports.
+
 A server's packets into a tunnel go through the same rules with their ends swapped, so that a stream stops when its
 client loses its rights. Flows that this side has started aren't filtered.
 
@@ -346,7 +348,7 @@ def _list_admission_rules(
     # Guests get what the access rules grant them. Everything else from their networks is dropped.
     for_guests: list[bytes] = []
     for set_name, target in admissions.guest_openings:
-        for_guests += _admit(leg, overlay, set_name, target)
+        for_guests += _admit(leg, pinned, set_name, target)
     yield from _split_up(for_guests, parts)
     for net in admissions.guest_nets:
         yield nft.match_family(net) + leg.load_client(net) + nft.compare_network(net) + nft.count_and_drop()
@@ -356,7 +358,7 @@ def _list_admission_rules(
         yield conditions + is_served_here + nft.accept()
     for_nodes: list[bytes] = []
     for set_name, target in admissions.node_openings:
-        for_nodes += _admit(leg, overlay, set_name, target)
+        for_nodes += _admit(leg, pinned, set_name, target)
     yield from _split_up(for_nodes, parts)
     yield nft.count_and_drop()
 
@@ -434,18 +436,22 @@ def list_own_ports(cluster_port: int, wireguard_port: int, leg: _Leg = _REQUESTS
     yield is_udp + nft.match_field(leg.server_port, DISCARD_PORT) + is_empty
 
 
-def _admit(leg: _Leg, overlay: Network, set_name: str, target: Target) -> Iterator[bytes]:
+def _admit(leg: _Leg, pinned: Pinned, set_name: str, target: Target) -> Iterator[bytes]:
     """Yield the nftables rules that let the addresses in a set reach the `target`."""
+    overlay = pinned.overlay_net
     conditions = nft.match_family(overlay) + leg.load_client(overlay) + nft.look_up(set_name)
+    verdict = nft.accept()
     if target.destination is not None:
         conditions += leg.load_server(overlay) + nft.compare_network(target.destination)
+    elif pinned.advertised:  # on any other node, the guard has dropped the packets for other hosts
+        verdict = nft.match_local_route(leg.server_route) + verdict  # the slowest condition comes last
 
     if target.has_all_ports:
-        yield conditions + nft.accept()
+        yield conditions + verdict
         return
     for protocol, ranges in _list_port_ranges(target).items():
         is_to_port = nft.match_field_in_set(leg.server_port, _name_port_set(ranges))
-        yield nft.match_protocol(protocol) + conditions + is_to_port + nft.accept()
+        yield nft.match_protocol(protocol) + conditions + is_to_port + verdict
 
 
 def _list_port_ranges(target: Target) -> dict[int, Ranges]:

@@ -31,6 +31,7 @@ from wesher.owner.changes.exits import ExitChange
 from wesher.owner.changes.hubs import HubChange
 from wesher.owner.fleet.census import pool_statements
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.login_path import LoginPath
 
 
@@ -63,8 +64,8 @@ class LockoutGuard:
 
         `served` are the guests whose hub the node will then be, with the names that they have in the `new` settings.
         """
-        before = Policy.of(node.saved_settings)
-        after = Policy.of(new)
+        before = read_policy(node, self._inventory, node.saved_settings)
+        after = read_policy(node, self._inventory, new)
         for path in self._list_paths(node, after):
             source = self._find_source_name(node, path)
             if not source:  # it comes from outside the mesh or from the node itself, so no access rule applies
@@ -227,8 +228,16 @@ class LockoutGuard:
 
         # Advertising the target's subnet isn't enough, since the login may use another gateway, or none. It can only be
         # passing through this node if the node lets it in today, by its saved settings or by those in force.
-        policies = Policy.of(node.saved_settings), Policy.of(node.settings_in_force)
-        return any(policy.advertises(path.target) and self._lets_in(policy, node.guests, path) for policy in policies)
+        for settings in (node.saved_settings, node.settings_in_force):
+            policy = read_policy(node, self._inventory, settings)
+            if policy.advertises(path.target) and self._lets_in(node, policy, node.guests, path):
+                return True
+        return False
+
+    def _locate(self, node: Facts, path: LoginPath) -> Target:
+        """Return what a login to or through the node is connected to."""
+        is_own = path.target in node.addresses or self._ends_at_node(node, path)
+        return Target.at(path.port, path.target, is_own=is_own)
 
     def _ends_at_node(self, node: Facts, path: LoginPath) -> bool:
         """Return whether the login goes to the node's overlay address."""
@@ -246,7 +255,7 @@ class LockoutGuard:
     def _still_works(self, node: Facts, after: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
         """Return whether a login that goes to or through the node still works once the node has the policy `after`, and
         serves the `served` guests."""
-        before = Policy.of(node.saved_settings)
+        before = read_policy(node, self._inventory, node.saved_settings)
         if not self._is_overlay_address(path.target) and not after.advertises(path.target):
             return False  # the target is in a subnet, and the node stops being its gateway
 
@@ -262,17 +271,17 @@ class LockoutGuard:
 
         is_from_unknown_node = self._is_overlay_address(path.source) and path.source not in self._node_names
         if not is_from_unknown_node:
-            return self._lets_in(after, served, path)
+            return self._lets_in(node, after, served, path)
 
         # We don't know the source's name, perhaps because a token has admitted it. The node's agent does, and makes
         # this check itself. If the agent isn't running, the login is only safe if nobody at all loses its port.
         if node.running:
             return True
-        login = Target.at(path.port, path.target)
+        login = self._locate(node, path)
         losses = before.list_gains(since=after)  # what is allowed before the change, but not after it
         return not any(loss.target.intersect(login) for loss in losses)
 
-    def _lets_in(self, policy: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
+    def _lets_in(self, node: Facts, policy: Policy, served: Sequence[Guest], path: LoginPath) -> bool:
         """Return whether a node with this policy accepts the login. `served` are the guests that it serves."""
         own_guest = next((guest for guest in served if guest.address == path.source), None)
         source: Source | None
@@ -284,7 +293,7 @@ class LockoutGuard:
             source = FromGuest(own_guest.name.raw)
         else:  # another hub's guest, or a host in a subnet. It is None if the node accepts no packets from there.
             source = policy.identify(path.source)
-        return source is not None and policy.allows(source, Target.at(path.port, path.target))
+        return source is not None and policy.allows(source, self._locate(node, path))
 
 
 def _survives_hub_change(change: HubChange, guest: Guest, path: LoginPath) -> bool:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from typing import Final
 
 from privhelper.addressing import Network
 from wesher.common.config.changes import SETTABLE, Change
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.settings import Settings
-from wesher.common.policy.grants import Grant, Target
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.policy.grants import FromGuest, Grant, Target
+from wesher.common.policy.implied import describe_grants
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Values
+from wesher.owner.fleet.gateways import add_implied, read_policy
 
 _NAME_SETTINGS: Final = ("aliases", "split-dns")
 
@@ -23,12 +26,13 @@ class NodeChange:
     """The `changes` that take a node from the `old` settings to the `new` ones.
 
     Each of the `changes` has one option with its `old` and `new` value, as text. The two values are the same if the
-    setting merely starts or stops coming from the mesh file.
+    setting merely starts or stops coming from the mesh file. `interpret` says what the node makes of its settings.
     """
 
     old: Settings
     new: Settings
     changes: Sequence[Change]
+    interpret: Callable[[Settings], Policy] = field(default=Policy.of, compare=False)
 
     @classmethod
     def of(cls, settings: Settings, changes: Sequence[Change]) -> NodeChange:
@@ -42,13 +46,17 @@ class NodeChange:
     def between(cls, old: Settings, new: Settings) -> NodeChange:
         return cls(old, new, old.diff(new))
 
+    def on(self, node: Facts, inventory: Inventory) -> NodeChange:
+        """Return the change with the effects that it has on this node's release."""
+        return replace(self, interpret=partial(read_policy, node, inventory))
+
     @cached_property
     def before(self) -> Policy:
-        return Policy.of(self.old)
+        return self.interpret(self.old)
 
     @cached_property
     def after(self) -> Policy:
-        return Policy.of(self.new)
+        return self.interpret(self.new)
 
     @property
     def gains(self) -> Sequence[Grant]:
@@ -77,12 +85,31 @@ class NodeChange:
         return bool(self.after.guests) and not self.before.guests and self.after.is_wide_open
 
 
-def find_missing_feature(node: Facts, policy: Policy) -> str:
+def find_missing_feature(node: Facts, policy: Policy, inventory: Inventory) -> str:
     """Return the words for something in the policy that the node's release can't enforce, or "" if there is nothing."""
     if policy.names_protocols and not node.knows_protocols:
         return "a rule that names a protocol, such as 53/udp"
     if policy.has_guest_with_two_hubs and not node.knows_second_hubs:
         return "a guest with two hubs"
+
+    # wesher 1.0 may keep what its rules imply today, so that other changes don't have to wait for its upgrade.
+    if not policy.subnets:  # they may have been set by hand
+        policy = replace(policy, subnets=Policy.of(node.saved_settings).subnets)
+    before = read_policy(node, inventory, node.saved_settings)
+    after = add_implied(node, policy, inventory)
+    if after is policy:
+        return ""
+    unwanted = []
+    for subnet in policy.subnets:
+        earlier = before if subnet in before.subnets else Policy.granting([])
+        for gain in after.restrict_to(subnet).list_gains(since=earlier):
+            if names := tuple(name for name in gain.names if not policy.allows(policy.interpret(name), gain.target)):
+                unwanted.append(Grant(names, gain.target))
+    for target, guests in after.list_guest_gains(since=before).items():
+        if names := tuple(guest.name for guest in guests if not policy.allows(FromGuest(guest.name), target)):
+            unwanted.append(Grant(names, target))
+    if unwanted:
+        return f"rules that only open the gateway itself, and would also open {describe_grants(unwanted)}"
     return ""
 
 

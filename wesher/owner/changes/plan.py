@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from ipaddress import ip_network
 from typing import Final
 
 from wesher.common.config.changes import list_changes
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.findings import Finding, Severity, problem, warning
-from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.mesh_file.parser import MeshFile, describe_wrong_access, list_wrong_sources
+from wesher.common.policy.grants import Grant, Target
 from wesher.common.policy.method import Method
 from wesher.common.rpc.protocol import GetPlan, Guest
 from wesher.common.wording.text import Name
@@ -27,6 +29,7 @@ from wesher.owner.changes.nodes import NodeChange, encode_settings
 from wesher.owner.fleet.census import find_approved_keys
 from wesher.owner.fleet.drift import predict_settings, select_changes
 from wesher.owner.fleet.fleet import Fleet
+from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.fleet.guest_routes import describe_missing_routes
 from wesher.owner.fleet.names import describe_idle_names
 
@@ -166,6 +169,9 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
     is_about_whole_file = not scope.edited_guests  # as opposed to a command that only edits some guests
     mistakes = list(_find_idle_assertions(fleet)) if is_about_whole_file else []
 
+    if is_about_whole_file or not scope.may_fall_back:  # removing a guest opens nothing
+        mistakes += map(problem, _find_ways_around_assertions(fleet))
+
     # Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel.
     revoked_guests = []
     for name, entry in fleet.inventory.guests.items():
@@ -201,7 +207,7 @@ def diff(fleet: Fleet, chosen: Collection[str], scope: Scope) -> Plan:
         values = encode_settings(node, file.select(name))
         requests[name] = GetPlan(values=values, non_relays=non_relays, cut_off=tuple(scope.cut_off))
         if changes := list_changes(node.saved_settings, select_changes(file, node)):
-            nodes[name] = NodeChange.of(node.saved_settings, changes)
+            nodes[name] = NodeChange.of(node.saved_settings, changes).on(node, file.inventory)
         lockout = guard.find_lockout(node, predict_settings(file, node), guest_comparisons[name].wanted.guests)
         if lockout and not lockouts.get(name):
             lockouts[name] = [lockout]
@@ -256,6 +262,30 @@ def _find_idle_assertions(fleet: Fleet) -> Iterator[Finding]:
     node_names = [*fleet.names, *fleet.tokens, *sorted(revoked)]
     for mistake in fleet.file.list_idle_assertions(node_names, former_guests):
         yield Finding(Severity.PROBLEM, mistake, check=IDLE_ASSERTION)
+
+
+def _find_ways_around_assertions(fleet: Fleet) -> Iterator[str]:
+    """Yield an error for each must-deny that a gateway would break, because the node has an address in its subnet. The
+    file alone can't show that."""
+    file = fleet.file
+    policies = {name: node.in_force for name, node in fleet.nodes.items() if node.in_force}
+    for name, facts in fleet.facts.items():
+        policies[name] = read_policy(facts, file.inventory, predict_settings(file, facts))
+
+    for gateway, policy in policies.items():
+        residents = [resident for subnet in policy.subnets for resident in fleet.residents.find(gateway, subnet)]
+        for name, address in residents:
+            for names, denied in file.select_assertions(name, "must-deny"):
+                if denied.destination is not None:
+                    continue
+                assertion = Grant(names, Target(denied.ports, ip_network(address)))
+                sources = list_wrong_sources(policy, assertion, is_must_allow=False)
+                if source := next((source for source in sources if source not in (name, gateway)), None):
+                    access = describe_wrong_access(Grant(names, denied), is_must_allow=False)
+                    yield (
+                        f"the assertion fails: {source} {access} on {name} at its address {address}, through the "
+                        f"gateway {gateway}; give {gateway} rules that leave out that address"
+                    )
 
 
 def _plan_key_deliveries(

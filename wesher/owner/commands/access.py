@@ -68,7 +68,14 @@ def show_access(project: Project, words: Sequence[str], source: str, *, as_json:
         # A node only reaches a subnet if it has a route there. So if a subnet is going to be shown, we need the routes
         # of all members without a login, even of those that the user hasn't selected. The guests' networks don't count,
         # because nobody can connect to them.
-        shown_subnets = [subnet for destination in list_destinations(fleet) for subnet in destination.policy.subnets]
+        # Another gateway's subnet matters too, if a node has an address in it.
+        destinations = list_destinations(fleet)
+        shown_subnets = [subnet for destination in destinations for subnet in destination.policy.subnets]
+        shown_names = {name for destination in destinations for name in destination.names}
+        for member in fleet.seen.values():
+            for subnet in member.subnets:
+                if any(resident.name in shown_names for resident in fleet.residents.find(member.name.raw, subnet)):
+                    shown_subnets.append(subnet)
         if drop_guest_nets(shown_subnets, inventory):
             fleet = add_other_members(session, fleet)
 

@@ -50,7 +50,7 @@ def compare_files(project: Project, old_path: str, *, as_json: bool) -> None:
     if as_json:
         wording = EffectWording(new, names)
         result = {
-            "nodes": [{"name": name, **wording.to_json(change)} for name, change in node_changes.items()],
+            "nodes": [{"name": name, **wording.to_json(name, change)} for name, change in node_changes.items()],
             "inventory": [difference._asdict() for difference in differences],
             "deleted_assertions": [{"nodes": nodes, "text": text} for nodes, text in deleted_assertions],
         }

@@ -376,7 +376,7 @@ class _Addition:
 
         for name, node in fleet.facts.items():
             policy = self.file.select_policy(name)
-            if self.new.name in policy.guest_names and (feature := find_missing_feature(node, policy)):
+            if self.new.name in policy.guest_names and (feature := find_missing_feature(node, policy, inventory)):
                 raise CommandError(f"{name}: {describe_too_old(name, feature)}")
         for hub in self._hubs:
             if expiry_problem := find_expiry_problem(inventory, fleet.facts[hub]):

@@ -28,8 +28,9 @@ def show_plan(
     with project.open_session() as session:
         plan = None
         try:
-            # If the file has guests, log in to every node, since any of them may know of a guest's revocation.
-            session.log_in(list_logins(file.inventory) if file.inventory.guests else selection.logins)
+            # Any node may know of a guest's revocation, or be inside a subnet.
+            needs_all = file.inventory.guests or file.advertised_subnets
+            session.log_in(list_logins(file.inventory) if needs_all else selection.logins)
             plan = make_plan(
                 project, session, file, selection, selection.chosen, Scope(cut_off=cut_off), only_reads=True
             )

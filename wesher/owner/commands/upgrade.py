@@ -12,17 +12,19 @@ from wesher.owner import terminal
 from wesher.owner.fleet import census
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.remote.session import Session, read_running
+from wesher.owner.rollout.gateway_upgrades import confirm_gateways
 from wesher.owner.rollout.releases import Release, is_release_file
 from wesher.owner.rollout.upgrades import Upgrade, UpgradePlan, plan_upgrades
 
 
-def upgrade(project: Project, words: Sequence[str]) -> None:
+def upgrade(project: Project, words: Sequence[str], *, yes: bool) -> None:
     """Upgrade nodes to a release, and name the members that are left as they were.
 
     The `words` are the release's files, and the nodes to upgrade, which default to all that have a login. Raises
-    CommandError if any of those fails.
+    CommandError if any of those fails. `yes` agrees to what the release changes behind the gateways.
     """
-    inventory = project.read_trusted().inventory
+    file = project.read_trusted()
+    inventory = file.inventory
     paths = [word for word in words if _is_path(word, inventory)]
     chosen = select_logins(inventory, [word for word in words if word not in paths])
     if not paths:
@@ -36,6 +38,9 @@ def upgrade(project: Project, words: Sequence[str]) -> None:
             terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
 
         plans = plan_upgrades(session, release, chosen)
+        skipped = [name for name in chosen if name in plans and plans[name].is_skipped]
+        changing = [name for name in chosen if name in plans and name not in skipped and not plans[name].is_current]
+        confirm_gateways(session, file, release.version, changing, skipped, yes=yes)
         Upgrade(session, release, plans).run(chosen)
 
         _report_not_upgraded(session, inventory, release.version, chosen, plans)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.patterns import NameIndex
-from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source
+from wesher.common.policy.grants import FromGuest, FromNode, Grant, Source, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Name
@@ -44,16 +44,12 @@ def identify_guest(served: ServedGuest, node: str, policy: Policy) -> Source | N
     return policy.identify(guest.address, via=hub)
 
 
-def locate(node: NodeState, policy: Policy) -> Network | None:
-    """Return the destination with which to ask a node's `policy` about the node itself, rather than about a subnet.
-
-    That is normally None, which is how a rule's `Target` refers to the node itself. But if the node advertises a subnet
-    that contains its own overlay address, a rule for that subnet opens the node too. In that case, return the address,
-    as a network of one host, so that such rules apply.
-    """
+def locate(node: NodeState, policy: Policy) -> Target:
+    """Return the target with which to ask a node's `policy` about its overlay address. If the node advertises a subnet
+    that contains that address, a rule for the subnet opens it too."""
     if node.address is not None and policy.advertises(node.address):
-        return ip_network(node.address)
-    return None
+        return Target(destination=ip_network(node.address), is_own=True)
+    return Target()
 
 
 class Access:

@@ -20,6 +20,7 @@ from wesher.common.rpc.protocol import Facts, Health, Member, Running
 from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
 from wesher.owner.fleet.endpoints import EndpointCheck
+from wesher.owner.fleet.gateways import Residents, add_implied, describe_implied, list_implied_on, read_policy
 from wesher.owner.fleet.guest_history import GuestHistory, UnconfirmedRevocation
 from wesher.owner.fleet.guests import ServedGuest, list_served
 from wesher.owner.fleet.members import MemberState
@@ -128,14 +129,35 @@ class Fleet:
         a login."""
         nodes = {}
         for name, node in self.running.items():
-            policy = Policy.of(self.facts[name].settings_in_force)
+            facts = self.facts[name]
+            policy = read_policy(facts, self.inventory, facts.settings_in_force)
             nodes[name] = NodeState(name, node.address, in_force=policy, routes=policy)
 
         # A member without a login only reports a hash of its rules, so its policy may be unknown while its routes are
         # known. That is why NodeState has both.
         for state in (*self.members, *self.other_members):
-            nodes[state.name] = NodeState(state.name, state.member.address, state.infer_policy(self.file), state.routes)
+            inferred = state.infer_policy(self.file)
+            in_force = inferred and add_implied(state.member, inferred, self.inventory)
+            nodes[state.name] = NodeState(state.name, state.member.address, in_force, state.routes)
         return nodes
+
+    @cached_property
+    def old_gateways(self) -> Mapping[str, str]:
+        """A warning for each running node and selected member on which wesher 1.0 opens more than its rules say."""
+        warnings = {}
+        for name in self.running:
+            facts = self.facts[name]
+            if implied := list_implied_on(facts, Policy.of(facts.settings_in_force), self.inventory):
+                warnings[name] = describe_implied(name, implied, has_login=not facts.is_container)
+        for state in self.members:
+            policy = state.infer_policy(self.file)
+            if policy and (implied := list_implied_on(state.member, policy, self.inventory)):
+                warnings[state.name] = describe_implied(str(state.member.name), implied, has_login=False)
+        return warnings
+
+    @cached_property
+    def residents(self) -> Residents:
+        return Residents(self.facts)
 
     @cached_property
     def down(self) -> set[str]:

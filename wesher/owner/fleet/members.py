@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import partial
 
 from privhelper.addressing import Network
 from privhelper.options import AcceptedSubnet
@@ -25,6 +26,7 @@ from wesher.common.rpc.protocol import Member, Running
 from wesher.common.rpc.rules_reports import AskedMember, ReportedRules
 from wesher.common.wording.text import Name
 from wesher.owner.fleet import census
+from wesher.owner.fleet.gateways import is_old_member
 
 
 class Verdict(StrEnum):
@@ -174,7 +176,7 @@ class MemberJudge:
         unsigned_fix = census.make_unsigned_fix(unsigned_names, self._go_names)  # "" if all belong to Go nodes
 
         drift = []
-        if setting := _find_differing_setting(wanted, reported):
+        if setting := _find_differing_setting(wanted, reported, is_old=is_old_member(member)):
             drift.append(setting)
         if other_owners or missing_owners:
             drift.append("owner")
@@ -212,12 +214,13 @@ class MemberJudge:
         return Silence.OFFLINE
 
 
-def _find_differing_setting(wanted: Policy, reported: ReportedRules) -> str | None:
+def _find_differing_setting(wanted: Policy, reported: ReportedRules, *, is_old: bool) -> str | None:
     """Return the first of "allow", "guests" and "accept-routes" in which a member's report differs from the `wanted`
-    policy, or None if all three agree."""
+    policy, or None if all three agree. `is_old` means that it runs wesher 1.0."""
+    digest = partial(digest_policy, implies_subnets=is_old)
     # The member reports a single digest of its rules and its guests, so a mismatch may be due to either.
-    if reported.digest != digest_policy(wanted):
-        has_right_rules_but_no_guests = reported.digest == digest_policy(replace(wanted, guests=()))
+    if reported.digest != digest(wanted):
+        has_right_rules_but_no_guests = reported.digest == digest(replace(wanted, guests=()))
         # If the member and the file both leave every port open, the rules agree, which only leaves the guests.
         are_both_wide_open = reported.is_wide_open and not wanted.is_filtering
         if has_right_rules_but_no_guests or (are_both_wide_open and reported.has_guests):

@@ -126,7 +126,7 @@ class Enrolment:
         require_current_owners(mesh_nodes, inventory)
         for name in new_hosts:
             host_facts = self.hosts[name]
-            if host_facts and (feature := find_missing_feature(host_facts, self.file.select_policy(name))):
+            if host_facts and (feature := find_missing_feature(host_facts, self.file.select_policy(name), inventory)):
                 raise CommandError(f"{name} has a wesher that is too old for {feature}; install this release there")
             if host_facts and (unknown := list_unknown_settings(host_facts, self.file.select(name))):
                 raise CommandError(f"{name} has a wesher that is too old for {unknown[0]}; install this release there")

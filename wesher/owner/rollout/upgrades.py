@@ -164,7 +164,7 @@ class Upgrade:
         A node that has gone offline is set aside. Raises CommandError as soon as a node fails or breaks a tunnel.
         """
         for name in (*self.hidden, *self.public):
-            if name not in chosen:
+            if name not in chosen or name in self.session.failures:
                 continue
             if not self.plans[name].is_current:
                 watch = TunnelWatch.begin(self.session, self._list_observers(name))

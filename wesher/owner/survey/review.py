@@ -43,8 +43,8 @@ def make_plan(
     show the plan but not to carry it out. A caller that has just surveyed all hosts, with their statements, passes the
     `known_facts`. Raises CommandError if an assertion in the file matches no node.
     """
-    # If the mesh has guests, ask all nodes and not just the selected ones, since any may know of a guest's revocation.
-    asked = list(session.hosts if file.inventory.guest_nets else selection.logins)
+    # Ask all nodes and not just the selected ones, if any may know of a guest's revocation, or be inside a subnet.
+    asked = list(session.hosts if file.inventory.guest_nets or file.advertised_subnets else selection.logins)
     if known_facts is not None:
         facts = dict(known_facts)
     elif only_reads:
@@ -82,7 +82,7 @@ def review(session: Session, plan: Plan) -> Plan:
         # owners, since a host may otherwise get its settings before it joins.
         if name in fleet.outsiders and fleet.inventory.owners and name not in session.failures:
             session.add_failure(name, HostError(fleet.outsiders[name]))
-        feature = find_missing_feature(fleet.facts[name], plan.file.select_policy(name))
+        feature = find_missing_feature(fleet.facts[name], plan.file.select_policy(name), fleet.inventory)
         if feature and name not in session.failures:
             session.add_failure(name, HostError(describe_too_old(name, feature)))
         unknown = list_unknown_settings(fleet.facts[name], plan.file.select(name))
@@ -116,7 +116,8 @@ def review(session: Session, plan: Plan) -> Plan:
         for variable, old_value in dict(answer.present).items():
             changes.append(Change(BY_VARIABLE[variable], old_value, new_values.get(variable, "")))
         if changes:
-            nodes[name] = NodeChange.of(fleet.facts[name].saved_settings, changes)
+            node = fleet.facts[name]
+            nodes[name] = NodeChange.of(node.saved_settings, changes).on(node, fleet.inventory)
 
     digests = {name: answer.digest for name, answer in answers.items()}
     remarks = {name: answer.warnings for name, answer in answers.items()}

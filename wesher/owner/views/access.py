@@ -16,7 +16,8 @@ from privhelper.addressing import Network
 from privhelper.rules import covers
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.patterns import PatternIndex
-from wesher.common.config.ports import PROTOCOLS, Ports
+from wesher.common.config.ports import ALL_TRAFFIC, PROTOCOLS, Ports
+from wesher.common.policy.grants import Target
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Member
 from wesher.common.wording.text import Name, abbreviate_list
@@ -24,6 +25,7 @@ from wesher.owner import terminal
 from wesher.owner.fleet.access import Access, Admission, list_unsigned_names, locate
 from wesher.owner.fleet.drift import find_deviations, list_setting_drift
 from wesher.owner.fleet.fleet import Fleet, NodeState
+from wesher.owner.fleet.gateways import Resident
 from wesher.owner.fleet.guests import drop_guest_nets, find_expiry_problem
 from wesher.owner.fleet.names import NameInUse, list_names_in_use
 from wesher.owner.views import firewalls
@@ -33,14 +35,20 @@ from wesher.owner.views.members import describe_members, members_to_json
 
 _MAX_NAMES: Final = 400  # in one cell
 
+_CONTAINERS_NOTE: Final = (
+    "A host's containers and virtual machines count as the host: they have its access to other nodes, and reach every "
+    "port of their own."
+)
+
 
 class Permission(NamedTuple):
     """Whom one access rule of a node admits, and to what. The fields are those of --json.
 
-    destination   the network that the rule is limited to, or None if it opens the node itself and its `subnets`
+    destination   the network that the rule is limited to, or None if it opens the node itself
     ports         the ports that the rule opens, or None for all
     rule          the names in the rule. It is None if the node has no rules, and "none" if they admit nobody.
     admits        the labels of the devices that the rule lets through
+    subnets       those of a gateway without rules, which are open too
     unrouted      the nodes that the rule names, but that have no route to its `destination` or to the `subnets`
     """
 
@@ -69,6 +77,20 @@ class Permission(NamedTuple):
         if self.unrouted:
             admitted += f"; no route to the subnet: {abbreviate_list(self.unrouted, _MAX_NAMES)}"
         return self.node, destination, self.ports or "all", self.rule or "no rules: wide open", admitted
+
+
+class Detour(NamedTuple):
+    """Whom a gateway's rule lets through to a node's address in a subnet. The fields are those of --json."""
+
+    node: str
+    address: str
+    ports: str | None
+    through: str
+    admits: Sequence[str]
+
+    @property
+    def row(self) -> tuple[str, ...]:
+        return self.node, self.address, self.ports or "all", self.through, abbreviate_list(self.admits, _MAX_NAMES)
 
 
 class Destination(NamedTuple):
@@ -128,6 +150,7 @@ class AccessView:
 
         self._destinations: list[Destination] = []
         self._permissions: list[Permission] = []
+        self._detours: list[Detour] = []
         self._answers: list[str] = []  # the sentences about single ports
         self._guest_labels: dict[tuple[object, ...], list[str]] = {}  # the cache of `_label_guests`
 
@@ -145,6 +168,7 @@ class AccessView:
         for port in ports:
             permissions = list(self._list_permissions(destination, port))
             added += [permission for permission in permissions if permission not in added]  # ports may share a rule
+            self._detours += [detour for detour in self._list_detours(destination, port) if detour not in self._detours]
             if port is not None and knows_all_guests:
                 self._answers += self._answer(destination, port)
         self._permissions += added
@@ -153,10 +177,16 @@ class AccessView:
         """Yield the sentences about one port. If it names no protocol, and the rules treat TCP and UDP differently,
         each of those gets its own."""
         variants = [Ports.of(port.select(protocol), protocol) for protocol in PROTOCOLS if port.select(protocol)]
-        if len({tuple(self._list_admitted(destination, variant)) for variant in variants}) == 1:
+        rights = [(self._list_admitted(destination, one), self._list_detours(destination, one)) for one in variants]
+        if rights[0] == rights[-1]:
             variants = [port]
         for variant in variants:
-            yield self._describe_port(destination, variant)
+            detours = self._list_detours(destination, variant)
+            if self._list_admitted(destination, variant) or not detours:
+                yield self._describe_port(destination, variant)
+            for node, address, _, gateway, admitted in detours:
+                sources = abbreviate_list(admitted, _MAX_NAMES)
+                yield f"Port {variant} of {node} is open to {sources} at its address {address}, through {gateway}."
             yield from self._exits.describe_port(destination.names, variant)
 
     def _list_admitted(self, destination: Destination, port: Ports) -> list[str]:
@@ -164,11 +194,38 @@ class AccessView:
         permissions = self._list_permissions(destination, port)
         return list(dict.fromkeys(name for permission in permissions for name in permission.admits))
 
-    def _list_permissions(self, destination: Destination, port: Ports | None) -> Iterator[Permission]:
+    def _list_detours(self, destination: Destination, port: Ports | None) -> list[Detour]:
+        """Return the gateways' rules that open the `port`, or any, at an address that the destination has in a subnet.
+        Its own rules don't apply there."""
+        detours = []
+        for gateway, (name, address) in self._residents:
+            if name not in destination.names:
+                continue
+            place = Target(port or ALL_TRAFFIC, ip_network(address))
+            for permission in self._list_permissions(gateway, port, place):
+                if admitted := [label for label in permission.admits if label != name]:
+                    detours.append(Detour(name, str(address), permission.ports, gateway.label, admitted))
+        return detours
+
+    @cached_property
+    def _residents(self) -> Sequence[tuple[Destination, Resident]]:
+        """Each gateway, with each node to which it leads."""
+        residents = []
+        for name, node in self._fleet.nodes.items():
+            if node.in_force:
+                gateway = Destination(str(Name(name)), node.in_force, [node])
+                for subnet in drop_guest_nets(node.in_force.subnets, self._fleet.inventory):
+                    residents += [(gateway, resident) for resident in self._fleet.residents.find(name, subnet)]
+        return residents
+
+    def _list_permissions(
+        self, destination: Destination, port: Ports | None, host: Target | None = None
+    ) -> Iterator[Permission]:
         """Yield a row of the table for each of the destination's rules.
 
-        Given a `port`, only the rules that open it on the node itself are included. With --from, a rule is left out if
-        it names none of the selected devices. Without either, a node that admits nobody gets a row that says so.
+        Given a `port`, only the rules that open it on the node itself are included, and given a `host` in a subnet, only
+        those that open that. With --from, a rule is left out if it names none of the selected devices. Without any of
+        these, a node that admits nobody gets a row that says so.
         """
         policy = destination.policy
         node = destination.nodes[0]  # it stands for all of them, since they share the policy
@@ -180,20 +237,25 @@ class AccessView:
         for admission in self._access.list_admissions(node.name, policy):
             # An admission is one rule (`grant`) with the nodes and guests that it names.
             target = admission.grant.target  # the ports and the network that the rule opens
-            if port:
+            if host:
+                part = target.intersect(host) if policy.is_filtering else host
+                if part is None:
+                    continue
+                target = Target(target.ports, part.destination)
+            elif port:
                 opens_node_itself = target.applies_to(locate(node, policy))
                 if not opens_node_itself or not target.ports & port:
                     continue
 
-            # A rule without a destination opens the whole node, and the subnets behind it, apart from the guests'
-            # networks, to which nobody can connect. A question about one port concerns the node alone.
+            # Without rules, the subnets behind the node are open too, apart from the guests' networks, to which nobody
+            # can connect. A question about one port concerns the node alone.
             subnets = []
-            if target.destination is None and not port:
+            if not policy.is_filtering and not port:
                 subnets = drop_guest_nets(policy.subnets, self._fleet.inventory)
 
             # A rule for a subnet is of no use to a node that has no route there, so such nodes are listed separately.
             source_labels = self._select_sources(admission.nodes, destination, peer_labels)
-            subnets_needing_route = [target.destination] if target.destination and not port else subnets
+            subnets_needing_route = [target.destination] if target.destination and (host or not port) else subnets
             unrouted = {}
             for name, label in source_labels.items():
                 if subnets_needing_route and self._lacks_route(name, destination, subnets_needing_route):
@@ -340,6 +402,7 @@ class AccessView:
         names = {name for destination in self._destinations for name in destination.names}
         return {
             "rules": [permission._asdict() for permission in self._permissions],
+            "through_subnets": [detour._asdict() for detour in self._detours],
             "exits": [access._asdict() for access in self._exits.list_access(names)],
             "names": [{"name": used.name, "target": used.target, "nodes": used.nodes} for used in self._list_names()],
             "members": members_to_json(self._fleet.members),
@@ -352,7 +415,7 @@ class AccessView:
         parts: list[terminal.Shown] = list(self._answers)
 
         # If --from has selected no rule at all, say so instead of printing nothing.
-        is_all_closed = not self._permissions and not self._fleet.failures  # a node that has failed may have open ports
+        is_all_closed = not (self._permissions or self._detours or self._fleet.failures)  # a failed node may be open
         if not parts and self._from_option and self._destinations and is_all_closed:
             labels = abbreviate_list([destination.label for destination in self._destinations])
             # A guest with an exit node may still reach ports at the nodes' public addresses.
@@ -365,6 +428,9 @@ class AccessView:
         parts.append(terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), rows))
         parts += describe_members(self._fleet)
 
+        if detour_rows := [detour.row for detour in self._detours]:
+            parts += ["", terminal.Table(("NODE", "SUBNET ADDRESS", "PORTS", "THROUGH", "OPEN TO"), detour_rows)]
+
         names = {name for destination in self._destinations for name in destination.names}
         if exit_rows := [access.row for access in self._exits.list_access(names)]:
             parts += ["", terminal.Table(("NODE", "PUBLIC ADDRESS", "PORTS", "THROUGH", "OPEN TO"), exit_rows)]
@@ -376,6 +442,8 @@ class AccessView:
         filtering = [destination for destination in self._destinations if not destination.policy.is_wide_open]
         filtering_names = [name for destination in filtering for name in destination.names]
         notes = [*self._exits.list_notes(filtering_names, self._fleet.inventory), *self._list_guest_notes()]
+        if filtering:
+            notes.append(_CONTAINERS_NOTE)
         notes = list(dict.fromkeys(notes))  # both of a guest's hubs report its expiry
         if notes:
             parts += ["", *notes]
@@ -402,9 +470,12 @@ class AccessView:
 def show_caveats(fleet: Fleet) -> None:
     """Warn of whatever may make the rights in the table differ from what devices really reach.
 
-    That is a node that accepts names without approval, guests that differ from the file or won't expire on time, and a
+    That is an old gateway, a node that accepts names without approval, guests that differ from the file or won't expire on time, and a
     host's own firewall.
     """
+    for warning in fleet.old_gateways.values():
+        terminal.warn(warning)
+
     chosen_facts = {name: fleet.facts[name] for name in fleet.chosen if name in fleet.running}
     for name, facts in chosen_facts.items():
         node = fleet.running[name]

@@ -2,7 +2,7 @@
 
 A *gain* is access that a node grants after the change and didn't before, and a *loss* is the reverse. Each has a
 `target`, which is some ports, and may have a `destination` in a subnet that the node advertises. A target without a
-destination means the node itself, along with all its subnets.
+destination means the node itself.
 
 A name in a rule means a guest if the node's settings have one of that name (`guest_names`), and otherwise a node.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Network
@@ -26,6 +27,7 @@ from wesher.common.policy.policy import Policy
 from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
 from wesher.owner import terminal
 from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.fleet.gateways import Residents
 from wesher.owner.fleet.guest_routes import list_reach
 from wesher.owner.fleet.guests import drop_guest_nets
 from wesher.owner.fleet.names import list_effective
@@ -53,10 +55,12 @@ class GroupNames:
 
 
 class EffectWording:
-    """Puts the effects of changes into words. `names` are those of the mesh's nodes, and the patterns of its tokens."""
+    """Puts the effects of changes into words. `names` are those of the mesh's nodes, and the patterns of its tokens.
+    The `residents` are only known if the nodes have been asked."""
 
-    def __init__(self, file: MeshFile, names: Collection[str]) -> None:
+    def __init__(self, file: MeshFile, names: Collection[str], residents: Residents | None = None) -> None:
         self._file = file
+        self._residents = residents
         self._inventory = file.inventory
         self._tokens = [name for name in names if name.endswith("*")]
         self._nodes = NameIndex(name for name in names if name not in self._tokens)
@@ -64,7 +68,7 @@ class EffectWording:
         self._groups = GroupNames(file.inventory)
         self._effects_cache: dict[tuple[Policy, Policy], list[str]] = {}  # many nodes have the same change
 
-    def list_effects(self, change: NodeChange) -> list[str]:
+    def list_effects(self, node: str, change: NodeChange) -> list[str]:
         """Return a line for each thing that the change opens or closes. An indented one goes with the line before."""
         policies = change.before, change.after
         if policies not in self._effects_cache:
@@ -74,7 +78,7 @@ class EffectWording:
                 *self._describe_added_subnets(change),
             ]
 
-        effects = [*self._effects_cache[policies], *_describe_names(change)]
+        effects = [*self._effects_cache[policies], *self._describe_residents(node, change), *_describe_names(change)]
 
         # Moving one of wesher's own ports opens the new port, whatever the rules say.
         for option, old, new in change.changes:
@@ -83,12 +87,12 @@ class EffectWording:
                 effects.append(f"opens port {new_port} to every node, because no rule applies to wesher's own ports")
         return effects
 
-    def to_json(self, change: NodeChange) -> dict[str, object]:
+    def to_json(self, node: str, change: NodeChange) -> dict[str, object]:
         """Return a node's change for --json: each setting's old and new value, the effects in words, and a flag for
         each of the two cases that open every port."""
         return {
             "changes": [{"setting": option.name, "old": old, "new": new} for option, old, new in change.changes],
-            "effects": [effect.strip() for effect in self.list_effects(change)],
+            "effects": [effect.strip() for effect in self.list_effects(node, change)],
             "turns_filtering_off": change.turns_filtering_off,
             "opens_to_guests": change.opens_to_guests,
         }
@@ -104,7 +108,7 @@ class EffectWording:
         if after.is_filtering and not before.is_filtering:
             yield "turns filtering on, and accepts only:" if after.grants else "closes every port"
             for grant in after.grants:
-                yield f"  {self._describe_grant(change, grant, 'from')}"
+                yield f"  {self._describe_grant(grant, 'from')}"
             return
 
         deleted_guests = before.guest_names - after.guest_names - self._inventory.guests.keys()
@@ -120,7 +124,7 @@ class EffectWording:
             # Gains for guests are left to `_describe_guests`, and gains in new subnets to `_describe_added_subnets`.
             node_names = [name for name in names if name not in self._inventory.guests and name not in free_names]
             if node_names and gain.target.destination not in change.added_subnets:
-                yield f"opens {self._describe_grant(change, gain.with_names(node_names), 'to', since=before)}"
+                yield f"opens {self._describe_grant(gain.with_names(node_names), 'to', since=before)}"
 
         for loss in change.losses:
             if names := self._drop_nonexistent_nodes(loss, with_guest=after, without_guest=before):
@@ -161,8 +165,8 @@ class EffectWording:
             opening = f"{target} to {who} ({noun} of {hub})"
             hub_networks = list_reach(self._file, hub)  # where the hub can forward its guests' packets
             if target.destination is None:
-                kept_subnets = self._list_kept_subnets(change)
-                reached_subnets = [subnet for subnet in kept_subnets if _overlaps(subnet, hub_networks)]
+                open_subnets = [] if change.after.is_filtering else self._list_kept_subnets(change)
+                reached_subnets = [subnet for subnet in open_subnets if _overlaps(subnet, hub_networks)]
                 yield f"opens {opening}{_mention_subnets(reached_subnets)}"
             elif _overlaps(target.destination, hub_networks):
                 yield f"opens {opening}"
@@ -188,16 +192,37 @@ class EffectWording:
             else:
                 yield f"advertises the subnet {subnet}, which no rule opens"
             for grant in grants:
-                yield f"  {self._describe_grant(change, grant, 'to')}"
+                yield f"  {self._describe_grant(grant, 'to')}"
+
+    def _describe_residents(self, gateway: str, change: NodeChange) -> Iterator[str]:
+        """Yield what the change opens on each node that has an address in one of the gateway's subnets."""
+        if self._residents is None:
+            return
+        before = change.before
+        after = change.after
+        for subnet in drop_guest_nets(after.subnets, self._inventory):
+            earlier = before if subnet in before.subnets else Policy.granting([])
+            for name, address in self._residents.find(gateway, subnet):
+                at_address = after.restrict_to(ip_network(address))
+                gains = [
+                    gain.with_names(source for source in gain.names if source not in after.guest_names)
+                    for gain in at_address.list_gains(since=earlier)
+                ]
+                for target, guests in at_address.list_guest_gains(since=earlier).items():
+                    gains.append(Grant(tuple(dict.fromkeys(guest.name for guest in guests)), target))
+
+                for names, target in gains:
+                    if names:
+                        opening = f"{target.ports.describe()} of the node {name} to {self._groups.describe(names)}"
+                        yield f"thereby opens {opening}, at its address {address}"
 
     def _list_kept_subnets(self, change: NodeChange) -> list[Network]:
-        """Return the subnets that the node advertises both before and after the change. A rule without a destination
-        opens its ports in these too."""
+        """Return the subnets that the node advertises both before and after the change."""
         kept_subnets = [subnet for subnet in change.after.subnets if subnet in change.before.subnets]
         return drop_guest_nets(kept_subnets, self._inventory)
 
-    def _describe_grant(self, change: NodeChange, grant: Grant, preposition: str, since: Policy | None = None) -> str:
-        """Return words such as `port 5432 to web* (web1, web2), also in 192.168.7.0/24`.
+    def _describe_grant(self, grant: Grant, preposition: str, since: Policy | None = None) -> str:
+        """Return words such as `port 5432 to web* (web1, web2)`.
 
         A pattern is followed by the nodes and guests that match it. If `since` is the node's earlier policy, we leave
         out the ones that it already let in. If nothing matches a name or a pattern, the text says so, and suggests a
@@ -218,10 +243,7 @@ class EffectWording:
             else:
                 sources.append(pattern)
 
-        text = f"{grant.target} {preposition} {', '.join(sources)}"
-        if grant.target.destination is None:
-            text += _mention_subnets(self._list_kept_subnets(change))
-        return text
+        return f"{grant.target} {preposition} {', '.join(sources)}"
 
 
 def _describe_names(change: NodeChange) -> Iterator[str]:
@@ -262,12 +284,14 @@ def describe_changes(changes: Mapping[str, NodeChange], file: MeshFile, names: C
     return terminal.join_paragraphs(describe_effects(changes, file, names), describe_settings(changes, file.inventory))
 
 
-def describe_effects(changes: Mapping[str, NodeChange], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
+def describe_effects(
+    changes: Mapping[str, NodeChange], file: MeshFile, names: Collection[str], residents: Residents | None = None
+) -> list[terminal.Shown]:
     """Return a table of what the changes open and close. Nodes share their rows if they have the same effects."""
-    wording = EffectWording(file, names)
+    wording = EffectWording(file, names, residents)
     nodes_by_effects: dict[tuple[str, ...], list[str]] = {}
     for node, change in changes.items():
-        nodes_by_effects.setdefault(tuple(wording.list_effects(change)), []).append(node)
+        nodes_by_effects.setdefault(tuple(wording.list_effects(node, change)), []).append(node)
 
     rows = []
     for effects, nodes in nodes_by_effects.items():

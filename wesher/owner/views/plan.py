@@ -9,6 +9,7 @@ from typing import Final
 from wesher.common.findings import Severity
 from wesher.common.output.messages import CommandError
 from wesher.common.policy.method import Method
+from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
@@ -16,7 +17,8 @@ from wesher.owner.changes.exits import ExitChange
 from wesher.owner.changes.hubs import GuestChange, HubChange
 from wesher.owner.changes.plan import Plan
 from wesher.owner.changes.steps import list_leaving, make_restriction
-from wesher.owner.fleet.drift import find_deviations, list_setting_drift
+from wesher.owner.fleet.drift import find_deviations, list_setting_drift, predict_settings
+from wesher.owner.fleet.gateways import describe_implied, list_implied_on
 from wesher.owner.views import firewalls
 from wesher.owner.views.effects import EffectWording, describe_effects, describe_settings
 from wesher.owner.views.guests import describe_adoption
@@ -67,7 +69,7 @@ def show_review(plan: Plan) -> None:
 def describe_plan(plan: Plan) -> list[terminal.Shown]:
     """Return the plan's effects on access, then its guests and exits, its settings, and how the nodes take them."""
     return terminal.join_paragraphs(
-        describe_effects(plan.nodes, plan.file, [*plan.fleet.names, *plan.fleet.tokens]),
+        describe_effects(plan.nodes, plan.file, [*plan.fleet.names, *plan.fleet.tokens], plan.fleet.residents),
         _describe_guests(plan),
         [make_guest_table(plan.exit_changes)],
         describe_settings(plan.nodes, plan.file.inventory),
@@ -212,10 +214,20 @@ def warn_of_deviations(plan: Plan, facts: Mapping[str, Facts], pending: Collecti
         if has_other_rules and name not in pending:
             deviations.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
 
+        inventory = plan.file.inventory
+        if implied := list_implied_on(node, Policy.of(predict_settings(plan.file, node)), inventory):
+            deviations.append(describe_implied(name, implied, has_login=not node.is_container))
+
         for text in deviations:
             terminal.warn(text)
         if deviations:
             deviating.append(name)
+
+    for state in plan.fleet.members:
+        if warning := plan.fleet.old_gateways.get(state.name):
+            terminal.warn(warning)
+            if not state.is_waived:
+                deviating.append(str(state.member.name))
     return deviating
 
 
@@ -229,11 +241,11 @@ def plan_to_json(plan: Plan | None, errors: Mapping[str, object], applied: Colle
     guests = []
     members = []
     if plan is not None:
-        wording = EffectWording(plan.file, [*plan.fleet.names, *plan.fleet.tokens])
+        wording = EffectWording(plan.file, [*plan.fleet.names, *plan.fleet.tokens], plan.fleet.residents)
         for name, change in plan.nodes.items():
             method = None if plan.digests[name] is None else plan.methods[name]  # a container has to be recreated
             outcome = {"method": method, "warnings": plan.remarks[name], "applied": name in applied}
-            nodes.append({"name": name, **wording.to_json(change), **outcome})
+            nodes.append({"name": name, **wording.to_json(name, change), **outcome})
         guests = [change._asdict() for change in (*plan.guest_changes, *plan.exit_changes)]
         members = members_to_json(plan.fleet.members)
 

@@ -15,7 +15,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.common.config.settings import Settings
 from wesher.common.mesh_file.inventory import Inventory, matches, overlaps
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.policy.grants import Target
@@ -26,6 +25,7 @@ from wesher.owner import terminal
 from wesher.owner.fleet import census
 from wesher.owner.fleet.census import list_tokens
 from wesher.owner.fleet.drift import predict_settings
+from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.fleet.guests import drop_guest_nets
 
 _MAX_UNLISTED_NAMES: Final = 20  # in one cell, besides those of the file's nodes; a node can invent any number
@@ -164,15 +164,16 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
     """Yield the rights that the destination grants now, and those that it will after a restart or the next `apply`."""
     inventory = file.inventory
     facts = destination.facts
-    in_file = _read_rights(file.select(destination.name), destination.advertised, inventory)
+    in_file = _read_rights(file.select_policy(destination.name), destination.advertised, inventory)
 
     if facts is None:  # we can only go by the file
         in_force = in_file
         upcoming = in_file
     else:
-        in_force = _read_rights(facts.settings_in_force, advertised=(), inventory=inventory)
-        after_restart = _read_rights(facts.saved_settings, advertised=(), inventory=inventory)
-        after_apply = _read_rights(predict_settings(file, facts), advertised=(), inventory=inventory)
+        in_force, after_restart, after_apply = (
+            _read_rights(read_policy(facts, inventory, settings), advertised=(), inventory=inventory)
+            for settings in (facts.settings_in_force, facts.saved_settings, predict_settings(file, facts))
+        )
         upcoming = after_restart | after_apply
 
     all_rights = in_force | upcoming
@@ -187,12 +188,11 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
         yield Row(right, groups, deviation, is_in_file=right in in_file)
 
 
-def _read_rights(settings: Settings, advertised: Sequence[Network], inventory: Inventory) -> Rights:
-    """Return what these settings grant to other nodes: first ports, and then the right to be a gateway.
+def _read_rights(policy: Policy, advertised: Sequence[Network], inventory: Inventory) -> Rights:
+    """Return what this policy grants to other nodes: first ports, and then the right to be a gateway.
 
-    `advertised` are the subnets that the node is known to advertise, in case the settings lack them.
+    `advertised` are the subnets that the node is known to advertise, in case the policy lacks them.
     """
-    policy = Policy.of(settings)
     subnets = tuple(drop_guest_nets(dict.fromkeys((*policy.subnets, *advertised)), inventory))
 
     # Each right maps to all the names in the rule that grants it. A pattern of None means any name.
@@ -201,10 +201,8 @@ def _read_rights(settings: Settings, advertised: Sequence[Network], inventory: I
         rights[Right(None, str(Target()), subnets)] = ()
     else:
         for grant in policy.node_grants:
-            # A rule without a destination also opens its ports in the subnets that the node advertises.
-            covered_subnets = () if grant.target.destination else subnets
             for pattern in grant.names:
-                rights[Right(pattern, str(grant.target), covered_subnets)] = grant.names
+                rights[Right(pattern, str(grant.target))] = grant.names
 
     for route in policy.accepted:  # the setting `accept-routes`, which may name the gateways of each subnet
         if not route.gateways:

@@ -109,6 +109,8 @@ def _report_running(fleet: Fleet, name: str, expected_owners: Collection[bytes])
     problems = []
     if has_other_owners and not inventory.owners:  # if the file has owners, `find_deviations` reports this
         problems.append("its owners differ from those of most nodes")
+    if name in fleet.old_gateways:
+        problems.append(fleet.old_gateways[name])
     problems += health.problems[: terminal.MAX_REMARKS]
     if name in inventory.guest_nets:
         if expiry_problem := find_expiry_problem(inventory, facts):
@@ -175,6 +177,8 @@ def report_members(fleet: Fleet) -> list[NodeReport]:
         if member.name in missing_from_file:
             problem = "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
             report = replace(report, problems=[problem])
+        if state.name in fleet.old_gateways and not state.is_waived:
+            report = replace(report, problems=[*report.problems, fleet.old_gateways[state.name]])
         if state.silence is None:  # it has reported its rules
             report = replace(report, wide_open=state.verdict is Verdict.WIDE_OPEN, drift=state.drift)
         reports.append(report)

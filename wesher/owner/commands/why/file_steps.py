@@ -27,6 +27,7 @@ from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.owner.commands.why.question import Question, find_advertised_subnet
 from wesher.owner.fleet.access import identify_guest
+from wesher.owner.fleet.gateways import read_policy
 from wesher.owner.fleet.guest_routes import name_gateways
 from wesher.owner.fleet.guests import ServedGuest, to_guest
 
@@ -149,7 +150,8 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
     """
     source_name = question.source.raw
     source = FromGuest(source_name) if question.guest else FromNode(source_name)
-    target = Target.at(question.port, question.subnet_host)  # the port, on the node or on a host in its subnet
+    is_own = facts is not None and question.subnet_host in facts.addresses
+    target = Target.at(question.port, question.subnet_host, is_own=is_own)  # on the node, or on a host in its subnet
 
     # If the file denies it too, applying the file wouldn't help, so that is the fault to name.
     fault_in_file = None
@@ -161,7 +163,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
         # The loop runs backwards, so that the fault ends up naming the first section with such an assertion.
         for section in reversed(file.select_sections(name.raw)):
             denied = Policy.granting(assertion for kind, assertion in section.assertions if kind == "must-deny")
-            if denied.allows_any(source, target):
+            if denied.allows(source, target) or denied.allows(source, Target.at(question.port)):
                 fault_in_file = Fault.FILE_DENIES(**values, section=f'"{section.title}"')
 
     if facts is None or facts.running is None:
@@ -171,7 +173,7 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
 
     # A node only recognises another hub's guest by its address, so a rule for the guest's name doesn't help until the
     # node knows that address. `seen_as` is who the node takes the sender for, or None if it accepts no such packets.
-    policy = Policy.of(facts.settings_in_force)
+    policy = read_policy(facts, file.inventory, facts.settings_in_force)
     seen_as: Source | None = source
     if question.guest is not None and question.tunnel is not None:
         served = ServedGuest(question.tunnel.via, to_guest(source_name, question.guest, question.tunnel))

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from wesher.common.config.ports import NO_PORTS, Ports
-from wesher.common.policy.grants import FromNode, Source, contains
+from wesher.common.policy.grants import FromNode, Source, Target, contains
 from wesher.common.policy.policy import Policy
 from wesher.owner.fleet.access import Access, identify_guest, locate
 from wesher.owner.fleet.fleet import NodeState
@@ -187,11 +187,8 @@ class Matrix:
 
         Rights may differ within a subnet, so each part of it that has its own rights gets a further row.
         """
-        # For the node's own row, the policy is asked about None, which means the node itself. The exception is a node
-        # whose address lies in a subnet that it advertises: that subnet's rules then apply too, so we ask by address.
-        destination = locate(node, policy)
         own_network = ip_network(node.address or 0)  # 0.0.0.0/32 stands in for an unknown address
-        yield _Row(subnet=None, cells=self._compute_cells(node.name, policy, destination, own_network))
+        yield _Row(subnet=None, cells=self._compute_cells(node.name, policy, locate(node, policy), own_network))
 
         # A part has its own rights if a rule names it, or if a hub forwards some guests' packets to just that part.
         possible_parts = [grant.target.destination for grant in policy.grants if grant.target.destination]
@@ -200,17 +197,17 @@ class Matrix:
         for subnet in device.subnets:
             parts = [network for network in possible_parts if contains(subnet, network)]
             for part in dict.fromkeys((subnet, *parts)):
-                cells = list(self._compute_cells(node.name, policy, destination=part, network=part))
+                cells = list(self._compute_cells(node.name, policy, Target(destination=part), network=part))
                 # Whatever the rules open, a node can't use it without a route through this gateway.
                 for name, source in self._mesh.nodes.items():
                     if cells[source.number] and self._access.lacks_route(name, node.name, part):
                         cells[source.number] = NO_PORTS
                 yield _Row(subnet=part, cells=tuple(cells))
 
-    def _compute_cells(self, node: str, policy: Policy, destination: Network | None, network: Network) -> _Cells:
+    def _compute_cells(self, node: str, policy: Policy, destination: Target, network: Network) -> _Cells:
         """Return the cells of one row: the ports that the `node`'s policy opens to each device at the `destination`.
 
-        `destination` is what we ask the policy about: a subnet, or None for the node itself. `network` is the same
+        `destination` is what we ask the policy about: a subnet, or the node itself. `network` is the same
         place as actual addresses, which we need because a guest only gets there if its hub forwards to them.
         """
         # An admission lists the nodes and guests that one of the policy's rules lets in.

@@ -1,0 +1,89 @@
+"""What a gateway lets through that its rules don't show.
+
+It may run wesher 1.0, whose rules imply others for its subnets (common/policy/implied.py). And a node may have an
+address in one of those subnets, where its own rules don't apply, because the packets come from the local network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import NamedTuple
+
+from privhelper.addressing import Address, Network
+from wesher.common.config.settings import Settings
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.policy.grants import Grant
+from wesher.common.policy.implied import describe_grants, implies_subnets, list_implied
+from wesher.common.policy.policy import Policy
+from wesher.common.rpc.protocol import Facts, Member
+from wesher.owner.fleet.guests import drop_guest_nets
+
+
+def is_old_member(member: Member) -> bool:
+    """Return whether the member runs wesher 1.0, or doesn't say."""
+    return member.version is None or implies_subnets(member.version)
+
+
+def list_implied_on(node: Facts | Member, policy: Policy, inventory: Inventory) -> Sequence[Grant]:
+    """Return what the `policy` opens on this node only because its release is old."""
+    is_old = not node.separates_subnets if isinstance(node, Facts) else is_old_member(node)
+    return list_implied(policy.rules, list_open_subnets(node, policy, inventory)) if is_old else []
+
+
+def list_open_subnets(node: Facts | Member, policy: Policy, inventory: Inventory) -> list[Network]:
+    """Return the subnets that the policy advertises, apart from guests' networks, to which nobody can connect."""
+    subnets = drop_guest_nets(policy.subnets, inventory)
+    if isinstance(node, Facts) and node.guest_interface:
+        return [subnet for subnet in subnets if subnet != node.guest_interface.net]
+    return subnets
+
+
+def add_implied(node: Facts | Member, policy: Policy, inventory: Inventory) -> Policy:
+    """Return the policy that this node enforces if it is given that one."""
+    implied = list_implied_on(node, policy, inventory)
+    return _add_grants(policy, tuple(implied)) if implied else policy
+
+
+def read_policy(node: Facts, inventory: Inventory, settings: Settings) -> Policy:
+    """Return the policy that this node enforces with these settings."""
+    return add_implied(node, Policy.of(settings), inventory)
+
+
+@lru_cache(maxsize=256)  # so that equal gateways go on sharing their policy
+def _add_grants(policy: Policy, grants: tuple[Grant, ...]) -> Policy:
+    return replace(policy, rules=(*policy.rules, *(grant.to_rule() for grant in grants)))
+
+
+def describe_implied(name: str, implied: Sequence[Grant], *, has_login: bool) -> str:
+    """Return the warning about an old gateway. `name` must be safe to show."""
+    fix = f"run: wesher-owner upgrade {name} FILE" if has_login else "install this release there"
+    return f"{name} runs wesher 1.0, where rules without a destination also open {describe_grants(implied)}; {fix}"
+
+
+class Resident(NamedTuple):
+    """A node that has an `address` in a subnet."""
+
+    name: str
+    address: Address
+
+
+class Residents:
+    """Finds the nodes in a subnet by the addresses that they have reported. Members without a login report none."""
+
+    def __init__(self, facts: Mapping[str, Facts]) -> None:
+        self._names: dict[Address, list[str]] = {}
+        for name, node in facts.items():
+            addresses = [*node.addresses, *node.public_addresses]
+            if not node.addresses and node.running and node.running.advertised_address and not node.running.is_hidden:
+                addresses.append(node.running.advertised_address)  # wesher 1.0 reports no others
+            for address in dict.fromkeys(addresses):
+                self._names.setdefault(address, []).append(name)
+
+    def find(self, gateway: str, network: Network) -> Iterator[Resident]:
+        """Yield the nodes to which the gateway leads in `network`. At its own addresses, that is only itself."""
+        for address, names in self._names.items():
+            if address in network:
+                for name in [gateway] if gateway in names else names:
+                    yield Resident(name, address)
