@@ -225,7 +225,7 @@ def build_table(
     crossing = _list_crossing_rules(family, forwarding, closed_other_than_tunnels, exits)
     leaving = _list_leaving_rules(family, forwarding)
     chains = [
-        *_list_jump_targets(family, forwarding),
+        *_list_jump_targets(family, forwarding, translated),
         # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
         _Chain("arriving", arriving, Hook("filter", "prerouting", _DSTNAT - 10)),
         _Chain("crossing", crossing, Hook("filter", "forward", 0)),
@@ -253,10 +253,10 @@ def get_family(version: int) -> str:
     return "ip" if version == 4 else "ip6"
 
 
-def _list_jump_targets(family: str, forwarding: Forwarding) -> Iterator[_Chain]:
+def _list_jump_targets(family: str, forwarding: Forwarding, translated: Collection[Address]) -> Iterator[_Chain]:
     """Yield the chains to which `arriving` jumps: `access_N`, `public` and `queries`."""
     for name, access_rules in _name_access_chains(forwarding).items():
-        yield _Chain(name, _list_access_rules(family, forwarding.guests, access_rules))
+        yield _Chain(name, _list_access_rules(family, forwarding.guests, access_rules, translated))
     if _has_exit_filter(forwarding):
         yield _Chain("public", _list_exit_filter_rules(forwarding))
     if _match_queries(family, forwarding):
@@ -302,7 +302,8 @@ def _list_optional_chains(
 
     access_chains = _name_access_chains(forwarding)
     for name, access_rules in access_chains.items():
-        yield _Chain(f"{name}_answers", _list_access_rules(family, forwarding.guests, access_rules, is_answer=True))
+        answers = _list_access_rules(family, forwarding.guests, access_rules, translated, is_answer=True)
+        yield _Chain(f"{name}_answers", answers)
     if _has_exit_filter(forwarding):
         yield _Chain("public_answers", _list_exit_filter_rules(forwarding, is_answer=True))
     if access_chains or _has_exit_filter(forwarding):
@@ -534,29 +535,39 @@ def _name_access_chains(forwarding: Forwarding) -> dict[str, Sequence[AccessRule
 
 
 def _list_access_rules(
-    family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule], *, is_answer: bool = False
+    family: str,
+    guests: Sequence[Guest],
+    access_rules: Sequence[AccessRule],
+    translated: Collection[Address],
+    *,
+    is_answer: bool = False,
 ) -> Iterator[str]:
     """Yield a chain that applies the `access_rules` to each guest as if it were a node of that name.
 
     A packet that a rule allows, or a ping to this host, returns to `arriving`, which still checks the guest's reach.
+    A rule without a destination is for this host's addresses, including the public ones that are `translated` to them.
     With `is_answer`, the chain is for the packets in the other direction.
     """
     guest_address, server_address, server_port, ping = _ANSWER_FIELDS if is_answer else _REQUEST_FIELDS
     icmp = "icmp" if family == "ip" else "icmpv6"
     yield f"fib {server_address} type local {icmp} type {ping} return"
 
+    to_this_host = [f" fib {server_address} type local"]
+    if translated:
+        to_this_host.append(f" {family} {server_address} {_format_set(list(translated))}")
+
     for grant, named_guests in _list_admitted_guests(guests, access_rules):
-        ports, destination = grant.target
+        destination = grant.target.destination
         if not named_guests or (destination is not None and get_family(destination.version) != family):
             continue
 
         is_shared = len(named_guests) > _MAX_GUESTS_IN_RULE
         addresses = f"@{_name_shared_set(grant)}" if is_shared else _format_addresses(named_guests)
         match = f"{family} {guest_address} {addresses}"
-        if destination is not None:
-            match += f" {family} {server_address} {destination}"
-        for ports_match in _match_ports(ports, server_port):
-            yield f"{match}{ports_match} return"
+        places = to_this_host if destination is None else [f" {family} {server_address} {destination}"]
+        for ports_match in _match_ports(grant.target.ports, server_port):
+            for place in places:
+                yield f"{match}{ports_match}{place} return"
     yield "drop"
 
 

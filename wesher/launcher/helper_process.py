@@ -397,6 +397,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         "overlay-net": pinned.overlay_net,
         "wireguard-port": pinned.wireguard_port,
         "hosts-suffix": pinned.hosts_suffix,
+        "version": VERSION,
         "key-dir": config.key_dir,
         "digest": config.digest,
         "port-contacts": ",".join(map(str, config.port_contacts)),

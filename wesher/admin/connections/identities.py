@@ -12,6 +12,7 @@ from typing import NamedTuple
 from privhelper.addressing import Address, Network
 from wesher.common.config.settings import Settings
 from wesher.common.connections.entries import Connection, SourceKind
+from wesher.common.host.addresses import is_of_this_host
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import ConfiguredSettings
@@ -58,7 +59,8 @@ class Identities:
         else:
             return []
 
-        target = Target(entry.ports, ip_network(entry.destination))
+        is_own = not self.policy.advertises(entry.destination) or is_of_this_host(entry.destination)
+        target = Target(entry.ports, ip_network(entry.destination), is_own)
         return [grant for grant in grants if grant.target.intersect(target)]
 
 

@@ -90,6 +90,11 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         missing_guest_programs = describe_missing_programs()
         exit_filter = read_exit_filter() or ExitFilter()  # `apply` replaces a damaged one
     public_addresses = [address for address in read_other_addresses(tunnels=()) if not is_private(address)]
+    own_addresses = read_other_addresses(tunnels=[daemon.interface])
+    addresses = [address for address in own_addresses if not address.is_loopback and not address.is_link_local]
+
+    # A helper that was started by hand outlasts an upgrade. That of 1.0 publishes no version.
+    has_old_helper = daemon.settings.find("interface") is not None and daemon.settings.find("version") is None
 
     # The host would refuse a node whose overlay address lies in a network that it is attached to. Guess those.
     networks = []
@@ -124,6 +129,8 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         knows_protocols=True,
         knows_second_hubs=True,
         knows_names=True,
+        separates_subnets=not has_old_helper,
+        addresses=tuple(sorted(addresses, key=int)),
         exit_filter=exit_filter,
         public_addresses=tuple(address for address in public_addresses if address.version == 4),
         clock_skew_s=clock_skew_s,

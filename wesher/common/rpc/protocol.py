@@ -278,6 +278,8 @@ class Facts:
     knows_protocols: bool = False  # its access rules can limit a port to TCP or UDP
     knows_second_hubs: bool = False  # its setting `guests` can give a name two addresses
     knows_names: bool = False  # it has the settings aliases and split-dns
+    separates_subnets: bool = False  # a rule without a destination opens none of its subnets, unlike in 1.0
+    addresses: tuple[Address, ...] = ()  # the host's own, outside this mesh
     exit_filter: ExitFilter | None = None  # None if this version cannot filter its exit
     public_addresses: tuple[Address, ...] = ()  # on the host's own interfaces
     clock_skew_s: int = 0  # from `GetFacts.sent_at`, in either direction

@@ -15,6 +15,7 @@ from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts
 from wesher.owner.changes.lockout import Lockout, LockoutGuard
 from wesher.owner.changes.nodes import NodeChange
+from wesher.owner.fleet.gateways import list_implied_on
 
 
 class Closure(NamedTuple):
@@ -49,8 +50,12 @@ def plan_closure(node: Facts, wanted: Settings, guard: LockoutGuard) -> Closure:
     closing_values = narrow(present, enforceable)
     narrowed = present | closing_values  # the node's settings afterwards
     return Closure(
-        change=NodeChange.of(present, list_changes(present, closing_values)),
-        stays_open=leaves_open(narrowed, wanted) or enforceable != wanted,
+        change=NodeChange.of(present, list_changes(present, closing_values)).on(node, guard.fleet.inventory),
+        stays_open=(
+            leaves_open(narrowed, wanted)
+            or enforceable != wanted
+            or bool(list_implied_on(node, Policy.of(narrowed), guard.fleet.inventory))
+        ),
         lockout=guard.find_lockout(node, new=narrowed, served=node.guests) if closing_values else None,
     )
 
