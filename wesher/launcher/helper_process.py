@@ -60,6 +60,7 @@ from wesher.launcher.wireguard.link import (
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
+from wesher.version import VERSION
 
 HELPER_MODULE: Final = "privhelper"
 
