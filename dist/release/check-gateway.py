@@ -63,8 +63,12 @@ for overlay, command in meshes:
     for guest in forwarding.guests:
         if policy.is_filtering and not guest.is_from_file:
             networks = [network for network in guest.reach if not any(contains(net, network) for net in known)]
-            own_rules = [grant.with_names([guest.name]).to_rule() for grant in policy.list_grants(FromGuest(guest.name))]
+            own_rules = [
+                grant.with_names([guest.name]).to_rule() for grant in policy.list_grants(FromGuest(guest.name))
+            ]
             closing += list_implied(own_rules, networks)
     routes = ",".join(dict.fromkeys(str(grant.target.destination) for grant in closing))
     rules = shlex.quote(",".join(map(str, closing)))
-    refuse(closing, f"agree, and after the upgrade run `{command or 'sudo wesher set'} routes+={routes} allow+={rules}`")
+    refuse(
+        closing, f"agree, and after the upgrade run `{command or 'sudo wesher set'} routes+={routes} allow+={rules}`"
+    )

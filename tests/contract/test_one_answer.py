@@ -208,9 +208,9 @@ def check_access(scene: Scene) -> None:
     shown = set()
     for rule, probe in product(rules, scene.probes):
         is_in_subnet = probe.address in OFFICE
-        is_there = is_in_subnet and probe.address in ip_network(rule["destination"] or OFFICE)
+        is_there = is_in_subnet and bool(rule["destination"]) and probe.address in ip_network(rule["destination"])
         is_admitted = str(probe.source) in rule["admits"] and (not rule["ports"] or is_among(probe, rule["ports"]))
-        # For a rule without a destination, `admits` is about the node itself. A guest's routes are in its own app.
+        # A guest's routes are in its own app.
         is_unrouted = str(probe.source) in rule.get("unrouted", ()) or (
             probe.source.is_guest and not scene.is_routed(probe)
         )
@@ -289,8 +289,8 @@ def is_described(probe: Probe, effects: list[str], verb: str) -> bool:
             continue
         ports, destination, sources = match.groups()
         has_port = is_among(probe, ports) != ports.startswith("every")
-        is_there = destination is None or probe.address in ip_network(destination)
-        patterns = re.findall(r"[\w*@-]+", re.sub(r" \(.*?\)|, (also in|if) .*", "", sources))
+        is_there = probe.address in ip_network(destination) if destination else probe.address not in OFFICE
+        patterns = re.findall(r"[\w*@-]+", re.sub(r" \(.*?\)|, if .*", "", sources))
         patterns = [pattern for word in patterns for pattern in spell_out(word)]
         if has_port and is_there and any(re.fullmatch(word.replace("*", ".*"), probe.source.name) for word in patterns):
             return True

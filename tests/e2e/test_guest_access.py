@@ -30,7 +30,7 @@ def find_open_ports(source: Node, target: Node, address: str = "") -> set[int]:
 
 @pytest.mark.guards("T-68")
 def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_lab: Callable[[int], Lab]) -> None:
-    """That includes the subnet behind the node, but neither the name server nor other nodes."""
+    """The subnet behind the node needs rules of its own. Neither the name server nor other nodes need any."""
     server, other, laptop, nas = make_lab(4).nodes
     nas.inside.ip(f"link add name lan type veth peer name lan netns {server.inside.pid}", "link set dev lan up")
     nas.inside.ip(f"address add {NAS}/24 dev lan")
@@ -43,7 +43,7 @@ def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_la
     added = server.wesher(*add, "laptop", "--names")
     daemon.signal(signal.SIGTERM)
     daemon.wait(20)
-    daemon = start_approved(server, "--allow", "Lap*:22+8000-8099,phone:5432,nas")
+    daemon = start_approved(server, "--allow", f"Lap*:22+8000-8099,lap*:{NAS}:5432,phone:5432,nas")
     start(other, *OWNED, "--join", server.address)
     approve(server, other)
     await_mesh([server, other])
@@ -53,7 +53,8 @@ def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_la
     connect(laptop, added.stdout)
 
     until(lambda: laptop.ping(overlay_address(server)), 5, "the laptop reaches its node")
-    assert find_open_ports(laptop, server) == find_open_ports(laptop, nas, NAS) == {22, 8080}
+    assert find_open_ports(laptop, server) == find_open_ports(laptop, server, "192.168.7.1") == {22, 8080}
+    assert find_open_ports(laptop, nas, NAS) == {5432}
     assert find_open_ports(laptop, other) == {22, 5432, 8080}
     assert look_up(laptop, f"{other.name}.mesh") == overlay_address(other)
 

@@ -106,6 +106,8 @@ class FakeHost:
     knows_protocols: bool = True
     knows_second_hubs: bool = True
     knows_names: bool = True
+    separates_subnets: bool = True
+    addresses: tuple[Address, ...] = ()  # outside the mesh
     exit_filter: ExitFilter | None = field(default_factory=ExitFilter)  # None in a version without one
     public_addresses: tuple[Address, ...] = ()
     clock_lag_s: int = 0
@@ -491,6 +493,8 @@ class FakeHost:
             knows_protocols=self.knows_protocols,
             knows_second_hubs=self.knows_second_hubs,
             knows_names=self.knows_names,
+            separates_subnets=self.separates_subnets,
+            addresses=self.addresses,
             exit_filter=self.exit_filter,
             public_addresses=self.public_addresses,
             networks=(*self.networks,),

@@ -27,9 +27,9 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.common.config.ports import ALL_TRAFFIC
+from wesher.common.host.addresses import is_of_this_host
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
-from wesher.common.host.addresses import is_of_this_host
 from wesher.common.policy.grants import FromNode, Target
 from wesher.common.ranges import merge_ranges
 from wesher.common.wire.extensions import (

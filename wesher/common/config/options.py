@@ -602,8 +602,10 @@ def format_access_rules(rules: Sequence[AccessRule]) -> str:
         for destination, lists in port_lists_by_destination.items():
             all_ports = ALL_TRAFFIC if ALL_TRAFFIC in lists else Ports(dict.fromkeys(chain.from_iterable(lists)))
             targets += [_describe_target(portion, destination) for portion in all_ports.split()]
-        is_all_open = "" in targets
-        items.append((pattern or NO_RULES) if is_all_open else f"{pattern}:{_NEXT_TARGET.join(targets)}")
+        if targets == [""]:  # every port of the node itself
+            items.append(pattern or NO_RULES)
+        else:
+            items.append(f"{pattern}:{_NEXT_TARGET.join(target or '*' for target in targets)}")
     return ",".join(items)
 
 

@@ -295,7 +295,9 @@ class Policy:
 
     def without_protocols(self) -> Policy:
         """Return the policy that opens each of this one's ports for both TCP and UDP."""
-        grants = [Grant(names, target._replace(ports=target.ports.without_protocols())) for names, target in self.grants]
+        grants = [
+            Grant(names, target._replace(ports=target.ports.without_protocols())) for names, target in self.grants
+        ]
         return replace(self, rules=Policy.granting(grants).rules)
 
     def restrict_to(self, subnet: Network) -> Policy:

@@ -110,7 +110,7 @@ def describe_missing_routes(file: MeshFile) -> Iterator[str]:
 def _has_rule_into_subnet(policy: Policy, guest: str, subnet: Network) -> bool:
     """Return whether a gateway's `policy` has a rule that names both the guest and a destination in `subnet`.
 
-    Such a rule is useless unless the guest has a route there. A rule for `*` doesn't count, because it also admits nodes.
+    Such a rule is useless unless the guest has a route there. A rule for `*` doesn't count: it also admits nodes.
     """
     destinations = [
         grant.target.destination for grant in policy.list_grants(FromGuest(guest)) if "*" not in grant.names

@@ -223,9 +223,9 @@ class AccessView:
     ) -> Iterator[Permission]:
         """Yield a row of the table for each of the destination's rules.
 
-        Given a `port`, only the rules that open it on the node itself are included, and given a `host` in a subnet, only
-        those that open that. With --from, a rule is left out if it names none of the selected devices. Without any of
-        these, a node that admits nobody gets a row that says so.
+        Given a `port`, only the rules that open it on the node itself are included, and given a `host` in a subnet,
+        only those that open that. With --from, a rule is left out if it names none of the selected devices. Without any
+        of these, a node that admits nobody gets a row that says so.
         """
         policy = destination.policy
         node = destination.nodes[0]  # it stands for all of them, since they share the policy
@@ -470,8 +470,8 @@ class AccessView:
 def show_caveats(fleet: Fleet) -> None:
     """Warn of whatever may make the rights in the table differ from what devices really reach.
 
-    That is an old gateway, a node that accepts names without approval, guests that differ from the file or won't expire on time, and a
-    host's own firewall.
+    That is an old gateway, a node that accepts names without approval, guests that differ from the file or
+    won't expire on time, and a host's own firewall.
     """
     for warning in fleet.old_gateways.values():
         terminal.warn(warning)

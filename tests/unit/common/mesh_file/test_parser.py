@@ -106,7 +106,7 @@ def test_an_empty_list_or_group_filters_and_admits_nobody(sections: str, allow: 
         ("ci:192.168.7.5:443", True, False),
         ("ci:192.168.0.0/16:443", False, False),
         ("ci:192.168.8.0/24", False, True),
-        ("anna:192.168.8.1:22", True, False),
+        ("anna:192.168.8.1:22", False, True),
     ],
 )
 def test_an_assertion_is_about_all_of_its_sources_ports_and_addresses(

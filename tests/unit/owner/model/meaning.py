@@ -61,9 +61,9 @@ def allows(rules: Collection[str] | None, name: str, port: int, protocol: str, *
         return True
     for rule in rules:
         patterns, *rest = rule.split(":")
-        if rest[:1] == [OFFICE]:
-            if not in_office:
-                continue
+        if (rest[:1] == [OFFICE]) != in_office:
+            continue
+        if in_office:
             rest = rest[1:]
         has_port = not rest or any(covers(ports, port, protocol) for ports in rest[0].split("+"))
         if has_port and any(matches(pattern, name) for pattern in patterns.split("+")):
