@@ -16,6 +16,7 @@ from wesher.admin.diagnosis.host.disks import find_read_only_disk
 from wesher.admin.diagnosis.host.egress import find_lost_egress_table
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.admin.diagnosis.host.guard import find_gap_in_guard, find_unguarded_routes
+from wesher.admin.diagnosis.host.old_helper import find_implied_rules
 from wesher.admin.diagnosis.host.ingress_rules import find_unforwarded_guests, read_configured_ingress
 from wesher.admin.diagnosis.host.settings_file import find_bad_settings_file
 from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers
@@ -141,6 +142,7 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
         find_diverted_subnets,
         find_blocking_failure,
         find_gap_in_guard,
+        find_implied_rules,
         find_lost_egress_table,
         find_repeated_removals,
         find_missing_split_dns,

@@ -583,6 +583,7 @@ class Fault(Enum):
     SETTINGS_WITHHELD = ("this node does not run with the settings that root has written", "run: sudo wesher status")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
         "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
+    IMPLIED_RULES = ("wesher 1.0 is still running, so rules without a destination also open {target}", "[restart]")
     FEW_ANSWERS = ("this node is receiving too few replies (health score {number})",
         "check for high CPU load or packet loss")
     SHARED_ADDRESS = ("{names} advertise the same address, {endpoint}, so other nodes can reach only one of them",
