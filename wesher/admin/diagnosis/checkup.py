@@ -16,8 +16,8 @@ from wesher.admin.diagnosis.host.disks import find_read_only_disk
 from wesher.admin.diagnosis.host.egress import find_lost_egress_table
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.admin.diagnosis.host.guard import find_gap_in_guard, find_unguarded_routes
-from wesher.admin.diagnosis.host.old_helper import find_implied_rules
 from wesher.admin.diagnosis.host.ingress_rules import find_unforwarded_guests, read_configured_ingress
+from wesher.admin.diagnosis.host.old_helper import find_implied_rules
 from wesher.admin.diagnosis.host.settings_file import find_bad_settings_file
 from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers
 from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm
