@@ -51,7 +51,7 @@ allow = ["@bob:443", "anna-*:443", "carl-*:443", "hub1:5432"]
 
 ["db*"]
 routes = ["192.168.7.0/24"]
-allow = ["web*:5432", "anna-mac:5432", "tablet:443", "carl-pc:{NAS}/32:445"]
+allow = ["web*:5432", "anna-mac:5432", "anna-mac:{NAS}/32:5432", "tablet:443", "carl-pc:{NAS}/32:445"]
 must-deny = ["@bob"]
 """
 OPEN: Final = {
