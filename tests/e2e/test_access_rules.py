@@ -76,7 +76,7 @@ def test_why_knows_which_destinations_a_gateway_opens(make_lab: Callable[[int], 
     gateway, laptop = make_lab(2).nodes
     rename(gateway, "gw1")
     rename(laptop, "anna")
-    start_approved(gateway, "--routes", "172.20.7.0/24", "--allow", "anna+bob:172.20.7.0/28:443")
+    start_approved(gateway, "--routes", "172.20.7.0/24", "--allow", "anna+bob:172.20.7.0/28:443,anna:22")
     start(laptop, *OWNED, "--join", gateway.address, "--accept-routes", "172.20.7.0/24", "--allow", "none")
     approve(gateway, laptop)
     until(lambda: laptop.ping("gw1"), 30, "the tunnel works")
@@ -87,6 +87,9 @@ def test_why_knows_which_destinations_a_gateway_opens(make_lab: Callable[[int], 
     until(lambda: is_forbidden("172.20.7.99:443"), 30, "the route is in use")
     assert [is_forbidden(target) for target in ("172.20.7.5:443", "172.20.7.5:22", "gw1:443")] == [False, True, True]
     assert find_open_ports(gateway, laptop) == set()
+
+    gateway.inside.ip("address add 172.20.7.1/32 dev lo")  # its own address there is open by either kind of rule
+    assert [is_forbidden(f"172.20.7.1:{port}") for port in (22, 443, 80)] == [False, False, True]
 
 
 @needs_lasting_tables

@@ -169,7 +169,7 @@ def test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail(
     scene.connect(scene.anna, ANNA)
     scene.connect(scene.bob, BOB)
     unfiltered = {f"web1:{port}" for port in PORTS}
-    of_anna = {"db1:22", "db1:5432", "nas:22", "nas:443", "nas:5432"}
+    of_anna = {"db1:22", "db1:5432", "nas:443"}
     assert {*scene.list_arrivals(scene.anna)} == unfiltered | of_anna
     assert {*scene.list_arrivals(scene.bob, BOB)} == unfiltered | {"hub1:443"}
     assert {*scene.list_arrivals(scene.hub)} == unfiltered
@@ -177,9 +177,9 @@ def test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail(
     for forger, address in ((scene.bob, ANNA), (scene.anna, BOB), (scene.web, ANNA), (scene.web, BOB)):
         assert [*scene.list_arrivals(forger, address)] == [], forger.name
 
-    for target, seen in ((scene.db, ANNA), (scene.nas, str(OFFICE[1]))):
+    for target, port, seen in ((scene.db, 22, ANNA), (scene.nas, 443, str(OFFICE[1]))):
         with (
-            open_socket(target, socket.SOCK_STREAM, scene.addresses[target.name], 22) as server,
+            open_socket(target, socket.SOCK_STREAM, scene.addresses[target.name], port) as server,
             open_socket(scene.anna, socket.SOCK_STREAM) as client,
         ):
             server.listen()
@@ -198,7 +198,7 @@ def test_a_node_enforces_200_rules_for_1000_devices(make_lab: Callable[[int], La
     scene.connect(scene.bob, BOB)
 
     unfiltered = {f"web1:{port}" for port in PORTS}
-    of_anna = {f"{name}:{port}" for name in ("db1", "nas") for port in PORTS}
+    of_anna = {"nas:443", *(f"db1:{port}" for port in PORTS)}
     assert {*scene.list_arrivals(scene.anna)} == unfiltered | of_anna | {"hub1:443"}
     assert {*scene.list_arrivals(scene.bob, BOB)} == unfiltered | {"hub1:443"}
     assert {*scene.list_arrivals(scene.web)} == {"db1:22", "db1:443", "hub1:443"}

@@ -43,7 +43,7 @@ ssh = "web1"
 [db1]
 ssh = "db1"
 routes = "{OFFICE}"
-allow = ["anna-mac:5432", "web1:5432"]
+allow = ["anna-mac:5432", "web1:5432", "web1:{OFFICE}:5432"]
 must-deny = ["bob*"]
 [bob-phone]
 guest-of = "hub1"

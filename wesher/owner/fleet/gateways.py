@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.settings import Settings
@@ -19,6 +19,8 @@ from wesher.common.policy.implied import describe_grants, implies_subnets, list_
 from wesher.common.policy.policy import Policy
 from wesher.common.rpc.protocol import Facts, Member
 from wesher.owner.fleet.guests import drop_guest_nets
+
+_MAX_ADDRESSES: Final = 1024  # of one node, which may be hostile
 
 
 def is_old_member(member: Member) -> bool:
@@ -75,7 +77,7 @@ class Residents:
     def __init__(self, facts: Mapping[str, Facts]) -> None:
         self._names: dict[Address, list[str]] = {}
         for name, node in facts.items():
-            addresses = [*node.addresses, *node.public_addresses]
+            addresses = [*node.addresses, *node.public_addresses][:_MAX_ADDRESSES]
             if not node.addresses and node.running and node.running.advertised_address and not node.running.is_hidden:
                 addresses.append(node.running.advertised_address)  # wesher 1.0 reports no others
             for address in dict.fromkeys(addresses):
