@@ -38,7 +38,7 @@ allow = ["bob-*:443+{PUBLISHED_PORT}", "db*:{PUBLISHED_PORT}"]
 
 ["db*"]
 routes = ["192.168.7.0/24"]
-allow = ["web*:5432", "web*+bob-*:{NAS}/32:445"]
+allow = ["web*:5432", "web*:192.168.7.0/24:5432", "web*+bob-*:{NAS}/32:445"]
 """
 
 # What a container engine does, with a bridge whose name doesn't tell. The container's port is called `lan`.
