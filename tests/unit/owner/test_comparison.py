@@ -28,6 +28,7 @@ ssh = "local"
 [gw1]
 ssh = "gw1"
 routes = ["192.168.7.0/24"]
+allow = ["@admins:192.168.7.1:22"]
 """
 
 
@@ -48,9 +49,9 @@ def compare(desk: Desk, old: str, new: str, options: str = "") -> Run:
     ("old", "new", "shown"),
     [
         ('["anna"]', '["anna", "eve"]', r"db1, other nodes +opens port 22 to eve"),
-        ('["anna"]', '["anna", "eve"]', r"gw1 +opens port 22 to eve.*192\.168\.7\.0/24"),
+        ('["anna"]', '["anna", "eve"]', r"opens port 22 of 192\.168\.7\.1/32 to eve"),
         ("[gw1]", '["web-*"]\nallow = ""\n[gw1]', r"web-\* +TURNS FILTERING OFF"),
-        ("7.0/24", "0.0/16", r"port 22 of 192\.168\.0\.0/16 to anna"),
+        ("7.0/24", "0.0/16", r"opens the subnet 192\.168\.0\.0/16:\s+port 22 of 192\.168\.7\.1/32 to anna"),
         ('["*"]', '["*"]\ncluster-port = 5432', "opens port 5432 to every node"),
         (ANNA.line, THIEF.line, re.escape(THIEF.fingerprint)),
         ('"gw1"', '"thief"', "gw1 +thief"),

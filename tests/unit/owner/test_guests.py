@@ -127,7 +127,7 @@ def test_a_plan_opens_a_subnet_to_a_guest_only_if_its_node_routes_there(team: Te
     team.change('"hub1:5432"', f'"hub1:5432", "{rule}"')
     nodes = json.loads(team.desk.run("plan --json").out)["nodes"]
     (effect,) = (text for node in nodes for text in node["effects"])
-    assert (effect.startswith("opens") and "192.168.7." in effect) == is_routed
+    assert (effect.startswith("opens") and "192.168.7." in effect) == (is_routed and "192.168.7." in rule)
 
 
 def test_an_exit_is_closed_to_the_new_address_of_its_node(team: Team) -> None:
@@ -379,6 +379,7 @@ def test_a_guest_for_ci_to_apply_changes_no_node_and_its_configuration_works_aft
 def test_a_plan_says_which_ports_of_a_new_subnet_a_guest_gains(team: Team) -> None:
     team.add("anna-mac", "bob-mac")
     team.change('must-deny = ["bob*"]', 'routes = ["192.168.7.0/24"]')
+    team.desk.append('["d*"]\nallow = ["anna-mac:192.168.7.0/24:22"]')
     team.desk.succeed("apply")
     team.desk.append('["hub*"]\naccept-routes = ["192.168.7.0/24"]')
     changes = json.loads(team.desk.run("plan --json").out)["guests"]
@@ -480,7 +481,7 @@ def test_plans_say_what_a_pattern_opens_to_a_new_guest(team: Team) -> None:
 
 def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
     team.add("anna-mac", "bob-mac")
-    team.change("[hub1]", '[hub1]\nroutes = ["192.168.7.0/24"]')
+    team.desk.append('["hub*"]\nroutes = ["192.168.7.0/24"]\nallow = ["anna-mac:192.168.7.0/24"]')
     changes = json.loads(team.desk.succeed("apply --json").out)["guests"]
     assert [change["guest"] for change in changes if change["needs_new_config"]] == ["anna-mac"]
     assert team.list_routes("anna-mac") == [str(NET), "192.168.7.0/24"]
@@ -490,18 +491,18 @@ def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
     ("hub", "gateway", "is_routed"),
     [
         (SERVES, "", False),
-        (f'{SERVES}\nallow = ["@bob:445"]', "", True),
+        (f'{SERVES}\nallow = ["@bob:445"]', "", False),
         (f'{SERVES}\nallow = ["bob-*:192.168.7.50:445"]', "", True),
         (f'{SERVES}\nallow = ["bob-*:192.168.8.0/24"]', "", False),
         (f'{SERVES}\nallow = ""', "", True),
-        (SERVES, f'{SERVES}\nallow = ["@bob:445"]', False),
+        (SERVES, f'{SERVES}\nallow = ["@bob:192.168.7.0/24:445"]', False),
         (f'{ACCEPTS}\nallow = ["@bob:445"]', SERVES, False),
-        (ACCEPTS, f'{SERVES}\nallow = ["@bob:445"]', True),
+        (ACCEPTS, f'{SERVES}\nallow = ["@bob:192.168.7.0/24:445"]', True),
         (ACCEPTS, "", False),
     ],
     ids=[
         "no right",
-        "a port",
+        "a port of the hub itself",
         "one host",
         "another subnet",
         "no rules",

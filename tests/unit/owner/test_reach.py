@@ -133,12 +133,12 @@ def test_the_group_behind_a_rule_is_named_and_no_other(desk: Desk) -> None:
     assert "@other" not in row
 
 
-def test_a_gateway_opens_its_subnets(desk: Desk) -> None:
+def test_a_gateway_opens_only_the_destinations_that_its_rules_name(desk: Desk) -> None:
     set_up(desk, f'[gate1]\nroutes = ["{OFFICE}"]\nallow = ["web*:8443", "web*:192.168.7.50/32:445"]')
     screen = decline(desk, approve(desk))
-    assert find_rows(screen, "gate1", "8443", OFFICE)
-    (row,) = find_rows(screen, "gate1", "445", "192.168.7.50/32")
-    assert OFFICE not in row
+    assert find_rows(screen, "gate1", "8443")
+    assert find_rows(screen, "gate1", "445", "192.168.7.50/32")
+    assert OFFICE not in screen
 
 
 @pytest.mark.parametrize(("gateways", "is_accepted"), [("", True), ("=gate1+web*", True), ("=gate1", False)])
@@ -162,9 +162,9 @@ def test_nodes_that_cannot_be_asked_are_judged_by_the_file_and_named(desk: Desk)
 
 
 def test_a_member_that_the_file_lacks_counts_with_the_subnets_that_it_advertises(desk: Desk) -> None:
-    set_up(desk)
+    set_up(desk, '["db7*"]\nallow = ""')
     desk.network.hosts["db1"].others = [Member(name=Name("db7"), state="alive", subnets=(ip_network(OFFICE),))]
-    assert find_rows(decline(desk, approve(desk)), "db7", "5432", OFFICE)
+    assert find_rows(decline(desk, approve(desk)), "db7", "every port", OFFICE)
 
 
 def test_a_token_reaches_what_any_name_under_its_prefix_does(desk: Desk) -> None:

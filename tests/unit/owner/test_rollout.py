@@ -186,7 +186,6 @@ def test_a_plan_says_in_words_what_it_opens(desk: Desk) -> None:
         "opens port 22 to web* (web1)",
         "no longer allows port 80 from old",
         "opens the subnet 192.168.7.0/24:",
-        "port 22 of 192.168.7.0/24 to anna (no node yet), bob (no node yet), web* (web1)",
         "every port of 192.168.7.0/24 to anna (no node yet)",
     ]
     assert "@ops:22" in desk.run("plan").out
@@ -317,12 +316,12 @@ def test_a_plan_names_only_what_is_new(desk: Desk, old: str, new: str, effects: 
     assert json.loads(desk.run("plan --json").out)["nodes"][0]["effects"] == effects
 
 
-def test_plan_and_access_say_that_a_gateways_rule_opens_its_subnets(desk: Desk) -> None:
+def test_plan_and_access_say_whom_a_gateways_rule_lets_into_its_subnet(desk: Desk) -> None:
     """The routes were set by hand, and the guest may only reach one host there."""
     mon1, gw1 = desk.own("mon1", "gw1")
     gw1.settings |= {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1", "WESHER_ALLOW": "none"}
     mon1.guests = [Guest(name=Name("phone"), reach=(ip_network("192.168.7.5"),))]
-    desk.append('allow = ["mon1:9100"]')
+    desk.append('allow = ["mon1:192.168.7.0/24:9100"]')
     assert re.search(r"opens port 9100 .*192\.168\.7\.0/24", desk.succeed("apply gw1").screen)
     assert re.search(r"192\.168\.7\.0/24 +9100 .*phone", desk.succeed("access gw1").out)
 
