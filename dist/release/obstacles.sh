@@ -52,8 +52,8 @@ PYTHON
 
 may_be_gateway_with_rules() {
   for settings in /etc/default/wesher /etc/default/wesher-*; do
-    [ "$(grep -Ecs "^[[:space:]]*WESHER_(ALLOW|ROUTES)=[\"']?[^\"'[:space:]]" "$settings")" -lt 2 ] 2>/dev/null ||
-      [ ! -f "$settings" ] || return 0
+    [ -f "$settings" ] || continue
+    [ "$(grep -Ec "^[[:space:]]*WESHER_(ALLOW|ROUTES)=[\"']?[^\"'[:space:]]" "$settings")" -lt 2 ] || return 0
   done
   return 1
 }
