@@ -12,11 +12,11 @@ from typing import NamedTuple
 from privhelper.addressing import Address, Network
 from wesher.common.config.settings import Settings
 from wesher.common.connections.entries import Connection, SourceKind
-from wesher.common.host.addresses import is_of_this_host
 from wesher.common.policy.grants import FromGuest, FromNode, Grant, Target
 from wesher.common.policy.policy import Policy
 from wesher.common.service.running_helper import ConfiguredSettings
 from wesher.common.wording.text import Name
+from wesher.gateway.exits import read_other_addresses
 from wesher.gateway.roster import Roster, read_roster
 from wesher.launcher.wireguard.recorded_names import read_recorded_names
 
@@ -34,6 +34,7 @@ class Identities:
     policy: Policy
     nodes: Mapping[Address, str]
     roster: Roster | None = None
+    own_addresses: frozenset[Address] = frozenset()  # only those of a gateway, which may lie in its subnets
 
     @cached_property
     def _guests(self) -> Mapping[Address, str]:
@@ -59,7 +60,7 @@ class Identities:
         else:
             return []
 
-        is_own = not self.policy.advertises(entry.destination) or is_of_this_host(entry.destination)
+        is_own = not self.policy.advertises(entry.destination) or entry.destination in self.own_addresses
         target = Target(entry.ports, ip_network(entry.destination), is_own)
         return [grant for grant in grants if grant.target.intersect(target)]
 
@@ -73,7 +74,9 @@ def read_identities(settings: Settings, roster: Roster | None) -> Identities:
         settings = settings.with_values({name: helper.recall(name) or "" for name in ("allow", "guests")})
 
     nodes = read_recorded_names(settings.get_text("key-dir"), interface)
-    return Identities(settings.parse("overlay-net"), Policy.of(settings), nodes, roster)
+    policy = Policy.of(settings)
+    own_addresses = frozenset(read_other_addresses(tunnels=()) if policy.subnets else ())
+    return Identities(settings.parse("overlay-net"), policy, nodes, roster, own_addresses)
 
 
 def read_own_guests(settings: Settings) -> Roster | None:
