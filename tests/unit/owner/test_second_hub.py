@@ -305,6 +305,7 @@ def test_a_second_hub_can_be_renamed(office: Office) -> None:
 
 def test_a_plan_warns_of_a_subnet_that_only_one_tunnel_leads_to(office: Office) -> None:
     text = office.desk.file.read_text().replace("[web1]\n", '[web1]\nroutes = ["192.168.7.0/24"]\n')
+    text += '["w*"]\nallow = ["bob-phone:192.168.7.0/24:443"]\n'
     accepts = 'accept-routes = ["192.168.7.0/24"]\n'
     office.commit(text.replace("[hub1]\n", f"[hub1]\n{accepts}"))
     assert re.search("two tunnels of bob-phone leads to 192.168.7.0/24, because hub2", office.desk.run("plan").screen)
