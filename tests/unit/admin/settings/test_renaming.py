@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import pytest
 
+from wesher.admin.settings import access
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.renaming import Loss, Renaming
 from wesher.common.config.options import parse_accepted_routes
@@ -24,6 +25,11 @@ def make_gateway(name: str) -> Any:
 
 
 RENAMING: Final = Renaming(make_gateway("laptop"), "admin1")
+
+
+@pytest.fixture(autouse=True)
+def own_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access, "is_of_this_host", lambda address: address == OWN)
 
 
 def list_cuts(losses: Iterable[Loss]) -> list[bool]:

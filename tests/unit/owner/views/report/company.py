@@ -96,6 +96,7 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
         settings=(*settings.items(),),
         guests=guests,
         guest_interface=interface,
+        separates_subnets=True,
         running=running,
     )
 

@@ -67,8 +67,9 @@ def test_every_cell_agrees_with_the_rules_and_the_routes(drawn: tuple, reach: tu
             is_routed = any(address in net for net in source.served.reach)
         else:
             is_routed = address not in OFFICE or name in ("anna", "hub1", "office1")
+        host = address if row.subnet else None
         is_open = not rules or any(
-            name and matches_name(rule.names, name) and is_open_to(rule, address, port) for rule in rules
+            name and matches_name(rule.names, name) and is_open_to(rule, host, port) for rule in rules
         )
         is_shown = any(
             low <= port <= high for low, high in matrix.get_ports(row, matrix.column_of[source]).select("tcp")
