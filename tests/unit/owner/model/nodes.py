@@ -110,7 +110,7 @@ class Node(FakeHost):
         """What its helper says that it runs with."""
         known = {option.name: self.settings.get(variable) or option.default for variable, option in BY_VARIABLE.items()}
         keys = {"public-key": encode_key(self.key), "gossip-key": encode_key(self.gossip_key)}
-        return known | keys | {"interface": "wgoverlay", "node-name": self.name}
+        return known | keys | {"interface": "wgoverlay", "node-name": self.name, "version": "1.1.0"}
 
     @property
     def link_key(self) -> str:
