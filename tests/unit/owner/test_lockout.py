@@ -57,7 +57,7 @@ def list_served(hub: FakeHost) -> list[str]:
     ("hostname", "pattern", "replacement"),
     [
         ("192.168.7.5", r"accept-routes = .*", ""),
-        ("192.168.7.5", r'allow = .*7\.0/24:22.*\n(.*)\nroutes = .*', r"\1"),
+        ("192.168.7.5", r"allow = .*7\.0/24:22.*\n(.*)\nroutes = .*", r"\1"),
         ("192.168.7.5", r'\["gw\*"\]', '["@gw"]\nmembers = ["gw1"]\nallow = ""\n["gw*"]\nallow = []'),
         ("45.33.1.9", "exit = true", "names = true"),
         ("db1.mesh", "exit = true", ""),

@@ -61,7 +61,7 @@ def test_exactly_the_rules_that_no_other_makes_up_for_are_named(rules: str, lost
     ],
 )
 def test_only_its_own_connections_to_a_port_that_closes_are_cut_off(client: Client, is_cut: bool) -> None:
-    rules = Policy.parse("laptop:22+80,admin1:80")
+    rules = Policy.parse(f"laptop:22+80,laptop:{NAS}:22,admin1:80")
     assert any(list_cuts(RENAMING.list_lost_access(rules, [client]))) == is_cut
 
 
