@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import signal
 import socket
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Network, ip_network
@@ -635,18 +636,98 @@ def test_firewalld_gets_one_policy_for_members_and_guests(router: Router) -> Non
     assert "--new-policy" not in later
 
 
-def test_an_ipv6_host_keeps_the_address_that_its_router_announces(router: Router) -> None:
-    """With forwarding, the kernel would ignore announcements, unless accept_ra is 2."""
-    gateway, desk, _, member = router
+def test_an_ipv6_gateway_remains_an_ordinary_host_on_its_links(router: Router) -> None:
+    """A router ignores advertisements, and takes the first address of each prefix, which some providers use."""
+    gateway, desk, provider, member = router
     for interface, machine, net in (("office", desk, "fd00:7"), ("wgoverlay", member, "fd00:1")):
         gateway.inside.ip(f"address add {net}::1/64 dev {interface} nodad")
         machine.inside.ip(f"address add {net}::2/64 dev port nodad")
     member.run("ip", "route", "add", "default", "via", "fd00:1::1")
+    gateway.inside.ip("address add fd00:8::5/64 dev cameras nodad")
+    provider.inside.ip("address add fd00:8::/64 dev port nodad", "address add fe80::1/64 dev port nodad")
+
+    def advertise(lifetime_s: int) -> None:
+        with inside(provider.inside), socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as sender:
+            link = socket.if_nametoindex("port")
+            sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+            sender.bind(("fe80::1", 0, 0, link))
+            sender.sendto(struct.pack("!BBHBBHII", 134, 0, 0, 64, 0, lifetime_s, 0, 0), ("ff02::1", 0, 0, link))
+
+    def has_default_route() -> bool:
+        return "fe80::1" in gateway.run("ip", "-6", "route", "show", "default").stdout
+
+    advertise(1800)
+    until(has_default_route, 5, "the host has learned its route")
     configure(gateway, routes="fd00:7::/64", overlay_net="fd00:1::/64")
-    assert gateway.run("cat", "/proc/sys/net/ipv6/conf/eth0/accept_ra").stdout == "2\n"
+    assert has_default_route()
     until(lambda: member.ping("fd00:7::2"), 5, "the member reaches the network")
+    assert "dev cameras" in gateway.run("ip", "route", "get", "fd00:8::").stdout
+
+    gateway.run("sysctl", "-q", "net.ipv6.conf.cameras.accept_ra=1")  # as ifupdown does each time
+    advertise(0)
+    until(lambda: not has_default_route(), 5, "it still follows the advertisements")
     configure(gateway)
     assert gateway.run("cat", "/proc/sys/net/ipv6/conf/all/forwarding").stdout == "0\n"
+
+
+@pytest.mark.parametrize(("subnet", "overlay_net"), [(OFFICE, "10.0.0.0/8"), ("fd00:7::/64", "fd00:1::/64")])
+def test_a_former_gateway_has_the_sysctls_that_it_had_before(router: Router, subnet: str, overlay_net: str) -> None:
+    gateway = router.gateway
+    gateway.run("sysctl", "-q", "net.ipv4.conf.all.accept_redirects=0")  # as hardening guides have it
+    listing = "sysctl", "--all", "--pattern", r"^net\.ipv[46]\.conf\."
+    before = gateway.run(*listing).stdout
+    configure(gateway, routes=subnet, overlay_net=overlay_net)
+    configure(gateway)
+    assert gateway.run(*listing).stdout == before
+
+
+def test_an_uplink_that_forwarded_by_its_own_setting_stays_open(router: Router) -> None:
+    """IPv4 forwards what arrives on an interface if that interface's own switch is on."""
+    gateway, desk, provider, _ = router
+    gateway.inside.ip("route add default via 172.20.8.50")
+    gateway.run("sysctl", "-q", "net.ipv4.conf.office.forwarding=1", "net.ipv4.conf.cameras.forwarding=1")
+    assert provider.ping("172.20.7.50")
+    for routes in (OFFICE, OFFICE, ""):
+        configure(gateway, routes=routes)
+        assert provider.ping("172.20.7.50")
+        assert desk.ping("172.20.8.50")
+
+
+@pytest.mark.parametrize(("net", "length"), [("172.20.{}.", 24), ("fd00:{}::", 64)])
+def test_a_bridge_still_switches_but_does_not_become_a_router(router: Router, net: str, length: int) -> None:
+    """The IP firewall sees both kinds of packet with the bridge as their input and their output."""
+    gateway, desk, camera, _ = router
+    first, second = net.format(17), net.format(18)
+    gateway.inside.ip("link add vmbr0 up type bridge mcast_snooping 0")
+    gateway.inside.ip("link set office master vmbr0", "link set cameras master vmbr0")
+    gateway.run("sysctl", "-q", "net.bridge.bridge-nf-call-iptables=1", "net.bridge.bridge-nf-call-ip6tables=1")
+    gateway.inside.ip(*(f"address add {prefix}1/{length} dev vmbr0 nodad" for prefix in (first, second)))
+    desk.inside.ip(f"address add {first}2/{length} dev port nodad", f"route add {second}3 via {first}1")
+    camera.inside.ip(*(f"address add {prefix}3/{length} dev port nodad" for prefix in (first, second)))
+    until(lambda: desk.ping(f"{first}3"), 5, "the bridge works")
+
+    configure(gateway, routes=f"{first}0/{length}", overlay_net=f"{net.format(19)}0/{length}")
+    assert not desk.ping(f"{second}3")
+    gateway.start("gateway", "--watch")
+    until(lambda: "wesher-guard/gateway" in gateway.run("nft", "list", "tables").stdout, 10, "it is watching")
+    assert desk.ping(f"{first}3")
+    assert desk.ping(f"{first}1")
+
+
+def test_guests_are_cut_off_without_the_table_even_if_the_local_rule_has_moved(router: Router) -> None:
+    """The kernel takes the first rule for its own, and puts a new one behind that. Here the first is another VPN's."""
+    gateway, _, phone, _ = router
+    gateway.inside.ip("link del cameras", "rule add pref 32765 lookup local", "rule del pref 0")
+    gateway.inside.ip("rule add pref 50 to 172.31.0.0/16 lookup main")
+    gateway.run("mkdir", "-p", "/etc/wireguard")
+    gateway.write(GUESTS_FILE, add_guest("[Interface]\n", PHONE._replace(public_key="key")).encode())
+    plug(gateway, "wesher-guests", phone, str(PHONE.address))
+    use_as_router(phone, str(PHONE.address))
+
+    configure(gateway, routes=OFFICE)
+    assert phone.ping("172.20.7.50")
+    gateway.run("nft", "flush", "ruleset")
+    assert not phone.ping("172.20.7.50")
 
 
 def test_a_member_does_not_reach_another_one_through_the_gateway(lab: Lab) -> None:

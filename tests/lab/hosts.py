@@ -10,8 +10,8 @@ The profiles use real public addresses, because programs treat addresses for doc
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tests.lab.clouds import Cloud
 from tests.lab.internet import make_public
@@ -31,19 +31,35 @@ containers() { # BRIDGE ADDRESS PORT: a bridge with one running container at its
   ip link set "$1" up
   echo 1 > $settings/ipv4/ip_forward
 }
+move_local_rule() { # PRIORITY: where the kernel's rule 0 goes
+  for family in -4 -6; do
+    ip $family rule add pref "$1" lookup local proto kernel
+    ip $family rule del pref 0
+  done
+}
 """
+
+
+class Machine(NamedTuple):
+    """A container, a virtual machine or a router that a test may put at the far end of a cable. Its `addresses` have
+    prefix lengths, and `router` is where its default route leads."""
+
+    addresses: tuple[str, ...]
+    router: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
     """One profile. The other machines reach machine `n` at `address`, and at `address6` if it has IPv6.
 
-    `cables` are further interfaces. They have a carrier, but lead to no other machine of the lab. `make_network` is
-    called once for each lab, and returns a function that connects each new machine.
+    `cables` are further interfaces. They have a carrier, but lead to no other machine of the lab. `behind` says what
+    belongs at their far ends. `make_network` is called once for each lab, and returns a function that connects each
+    new machine.
     """
 
     script: str = ""
     cables: tuple[str, ...] = ()
+    behind: Mapping[str, Machine] = field(default_factory=dict)
     address: str = "192.168.77.{n}"
     address6: str = "fd77::{n:x}"
     make_network: Callable[[Lab], Callable[[Node], None]] = lambda _: lambda _: None
@@ -71,9 +87,17 @@ HOSTS: Final[Mapping[str, Host]] = {
         containers br-5f3a1c9d2e7b 172.18.0.1/16 veth81d07be
         """,
         cables=("veth3f9c2a1", "veth81d07be"),
+        behind={
+            "veth3f9c2a1": Machine(("172.17.0.2/16",), "172.17.0.1"),
+            "veth81d07be": Machine(("172.18.0.2/16",), "172.18.0.1"),
+        },
     ),
     # An isolated LAN has no default route.
-    "isolated": Host("containers virbr0 192.168.122.1/24 vnet0", cables=("vnet0",)),
+    "isolated": Host(
+        "containers virbr0 192.168.122.1/24 vnet0",
+        cables=("vnet0",),
+        behind={"vnet0": Machine(("192.168.122.2/24",), "192.168.122.1")},
+    ),
     # DHCP and router advertisements. On every third machine, the administrator has switched IPv6 off.
     "home": Host("""
         ip address change $2/24 dev eth0 valid_lft 86400 preferred_lft 86400
@@ -104,6 +128,7 @@ HOSTS: Final[Mapping[str, Host]] = {
         ip rule add from $2 table 10001
         """,
         cables=("eth1", "eth2"),
+        behind={"eth1": Machine(("172.31.16.1/20",)), "eth2": Machine(("172.20.1.20/24",))},
     ),
     # Each machine is a server in one of two clouds, which have the same private addresses.
     "clouds": Host(make_network=make_clouds, address="52.0.{n}.10"),
@@ -123,6 +148,7 @@ HOSTS: Final[Mapping[str, Host]] = {
         echo 1 > $settings/ipv4/conf/all/src_valid_mark
         """,
         cables=("wg0",),
+        behind={"wg0": Machine(("162.159.192.1/32",), "172.16.0.2")},
     ),
     # The first machine is the router of the others.
     "router": Host(
@@ -137,6 +163,7 @@ HOSTS: Final[Mapping[str, Host]] = {
         echo 1 > $settings/ipv4/ip_forward
         """,
         cables=("wan",),
+        behind={"wan": Machine(("192.88.99.1/30",), "192.88.99.2")},
     ),
     "ipv6": Host(
         """
@@ -163,4 +190,48 @@ HOSTS: Final[Mapping[str, Host]] = {
     ),
     # Others cannot open connections to any machine but the first.
     "hidden": Host(make_network=make_homes, address="45.33.{n}.10"),
+    # Proxmox with its firewall on, which shows bridged packets to netfilter and gives a container a bridge of its own.
+    # The uplink is a port of vmbr0, and the host has no address on vmbr1.
+    "proxmox": Host(
+        """
+        for bridge in vmbr0 vmbr1 fwbr100i0; do ip link add $bridge up type bridge mcast_snooping 0; done
+        ip link add fwpr100p0 type veth peer name fwln100i0
+        for port in eth0 fwpr100p0 tap101i0; do ip link set $port master vmbr0 up; done
+        for port in fwln100i0 veth100i0; do ip link set $port master fwbr100i0 up; done
+        for port in tap102i0 tap103i0; do ip link set $port master vmbr1 up; done
+        ip address flush dev eth0
+        ip address add $2/24 dev vmbr0
+        ip address add $3/64 dev vmbr0 nodad
+        ip route add default via 192.168.77.254
+        for program in iptables ip6tables; do echo 1 > $settings/bridge/bridge-nf-call-$program; done
+        """,
+        cables=("veth100i0", "tap101i0", "tap102i0", "tap103i0"),
+        behind={
+            "veth100i0": Machine(("192.168.77.100/24", "fd77::100/64"), "192.168.77.254"),
+            "tap101i0": Machine(("192.168.77.101/24", "fd77::101/64"), "192.168.77.254"),
+            "tap102i0": Machine(("192.168.50.2/24",)),
+            "tap103i0": Machine(("192.168.50.3/24",)),
+        },
+    ),
+    # A Kubernetes node with one pod. Cilium's rules for its proxy come before the local table.
+    "cilium": Host(
+        """
+        ip route add default via 192.168.77.254
+        ip link set lxc5e1f0a7b up
+        ip address add 172.24.$1.1/32 dev lxc5e1f0a7b
+        ip route add 172.24.$1.2 dev lxc5e1f0a7b
+        ip route add local default dev lo table 2004
+        ip rule add pref 9 fwmark 0x200/0xf00 lookup 2004
+        move_local_rule 100
+        echo 1 > $settings/ipv4/ip_forward
+        """,
+        cables=("lxc5e1f0a7b",),
+        behind={"lxc5e1f0a7b": Machine(("172.24.1.2/32",), "172.24.1.1")},
+    ),
+    # The rules that ifupdown2 sets up along with the first VRF. The device itself is left out, as many kernels lack it.
+    "vrf": Host("""
+        ip route add default via 192.168.77.254
+        for family in -4 -6; do ip $family rule add pref 1000 l3mdev; done
+        move_local_rule 32765
+    """),
 }

@@ -26,7 +26,11 @@ On `router`, a start takes 5 s of processor time. On `cloud`, the first node cor
 joined. It loses the packets of these two seconds. On `hidden`, many tests cannot reach the machine that they join.
 """
 
-IN_TURN: Final = tuple(name for name in HOSTS if name not in FOR_SCENARIOS)
+ON_REQUEST: Final = ("proxmox", "cilium", "vrf")
+"""The profiles that a test only gets by naming them. Many tests expect their address on eth0, or list the routing
+rules."""
+
+IN_TURN: Final = tuple(name for name in HOSTS if name not in (*FOR_SCENARIOS, *ON_REQUEST))
 """The profiles that all tests share."""
 
 IPV4: Final = tuple(PLAIN if name == "clouds" else name for name in IN_TURN if "." in HOSTS[name].address)
