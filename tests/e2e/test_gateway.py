@@ -526,6 +526,19 @@ def test_a_firewall_is_reported_exactly_if_it_drops_the_packets_and_the_fix_lets
         gateway.run("sh", "-euc", "nft flush ruleset; for x in -F -X '-P FORWARD ACCEPT'; do iptables-legacy $x; done")
 
 
+@pytest.mark.parametrize("name", ["docker", "policy", "nft policy"])
+def test_a_firewall_that_keeps_an_office_out_of_the_mesh_is_opened_for_nothing_else(router: Router, name: str) -> None:
+    gateway, desk, *_ = router
+    gateway.run("sh", "-euc", f"sysctl -q net.ipv4.ip_forward=1\n{FIREWALLS_OF_ALL_KINDS[name]}")
+    warning = gateway.wesher("gateway", "--forward-from", OFFICE).stderr
+    assert not desk.ping("10.1.2.3")
+
+    gateway.run("sh", "-euc", warning.partition("; run: ")[2].replace("sudo ", ""))
+    assert desk.ping("10.1.2.3")
+    assert not desk.ping("172.20.8.50")
+    assert gateway.wesher("gateway", "--forward-from", OFFICE).stderr == ""
+
+
 @pytest.mark.parametrize("loss", ["link set office down", "address flush dev office"])
 def test_packets_for_a_subnet_never_follow_the_default_route(router: Router, loss: str) -> None:
     """The provider has the desk's address, too. A subnet that really is behind it needs a route of its own."""

@@ -131,7 +131,7 @@ class Site:
 
     @contextmanager
     def run_host(self, *options: str) -> Iterator[None]:
-        daemon = start(self.host, *OWNED, "--join", self.peer.address, *options)
+        daemon = start(self.host, "--join", self.peer.address, *options)
         yield
         daemon.signal(signal.SIGTERM)
         daemon.wait(20)
@@ -155,9 +155,8 @@ def test_the_hosts_own_traffic_works_with_each_feature_and_after_it(
         assert any(used.client == name != used.server for used in own_traffic), f"{name} reaches nothing"
 
     peer.wesher("gateway", "--routes", BRANCH)
-    start(peer, *OWNED, "--join", host.address, "--routes", BRANCH, "--accept-routes", OFFICE)
+    peers_daemon = start(peer, "--join", host.address, "--routes", BRANCH, "--accept-routes", OFFICE)
     with site.run_host():
-        approve(host, host, peer)
         await_mesh(lab.nodes)
         hosts_address, peers_address = (status(node)["node"]["overlay_addr"] for node in (host, peer))
         in_mesh = {
@@ -171,7 +170,6 @@ def test_the_hosts_own_traffic_works_with_each_feature_and_after_it(
         ("--routes", OFFICE): Connection("peer", "desk", "192.168.7.20"),
         ("--forward-from", OFFICE): Connection("desk", "peer", peers_address),
         ("--accept-routes", BRANCH): Connection("host", "branch", "192.168.8.20"),
-        ("--allow", peer.name): Connection("peer", "host", hosts_address),
     }
     for options, new_connection in features.items():
         with site.run_host(*options):
@@ -183,10 +181,19 @@ def test_the_hosts_own_traffic_works_with_each_feature_and_after_it(
             site.assert_all_work(own_traffic, f"with {options[0]}")
 
             if options[0] in ("--routes", "--forward-from"):
+                watcher.kill()
                 host.wesher("gateway", "--remove")
-                watcher.signal(signal.SIGTERM)
-                watcher.wait(20)
         site.assert_all_work(own_traffic, f"after {options[0]}")
+
+    # What the host itself sends or routes to an accepted subnet belongs in the tunnel, even if that is its LAN.
+    tunnelled = set()
+    for connection in own_traffic:
+        is_for_lan = connection.server != "host" and ip_address(connection.address) in ip_network(LAN)
+        if is_for_lan and (connection.client == "host" or site.is_routed_by_host(connection.client)):
+            tunnelled.add(connection)
+    with site.run_host("--accept-routes", LAN):
+        site.assert_all_work(in_mesh, "the mesh with the LAN accepted")
+        site.assert_all_work(own_traffic - tunnelled, "with the LAN accepted")
 
     with site.run_host():
         phone = lab.add_node()
@@ -196,12 +203,11 @@ def test_the_hosts_own_traffic_works_with_each_feature_and_after_it(
         site.assert_all_work({Connection("phone", "peer", peers_address), *in_mesh}, "the mesh with a guest")
         site.assert_all_work(own_traffic, "with a guest")
 
-    # What the host itself sends or routes to an accepted subnet belongs in the tunnel, even if the LAN has those numbers.
-    tunnelled = set()
-    for connection in own_traffic:
-        is_for_lan = connection.server != "host" and ip_address(connection.address) in ip_network(LAN)
-        if is_for_lan and (connection.client == "host" or site.is_routed_by_host(connection.client)):
-            tunnelled.add(connection)
-    with site.run_host("--accept-routes", LAN):
-        site.assert_all_work(in_mesh, "the mesh with the LAN's numbers accepted")
-        site.assert_all_work(own_traffic - tunnelled, "with the LAN's numbers accepted")
+    peers_daemon.signal(signal.SIGTERM)
+    peers_daemon.wait(20)
+    start(peer, *OWNED, "--join", host.address)
+    with site.run_host(*OWNED, "--allow", peer.name):
+        approve(host, host, peer)
+        site.assert_all_work(in_mesh, "the mesh with --allow")
+        site.assert_all_work(own_traffic, "with --allow")
+    site.assert_all_work(own_traffic, "after --allow")

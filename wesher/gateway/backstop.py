@@ -9,6 +9,8 @@ dropped or changed first, and therefore has no effect while that is in place:
     that another host sends through a closed interface (system.py)        it is no reply, and root hasn't asked for it
     from a node to a subnet                                               it hasn't been masqueraded
 
+What leaves a bridge as it came in is spared, because the bridge may merely be switching it.
+
 The table also keeps the kernel's NAT running, so open connections carry on through a reload.
 
 Before Linux 5.12, no table can have an owner. interlock.py then still cuts off the IPv4 guests.
@@ -25,9 +27,10 @@ from privhelper.netlink import Netlink, connect
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.host import nftables as nft
 from wesher.common.host.netfilter import NETLINK_NETFILTER
-from wesher.common.host.nftables import Chain, Direction, Hook, Status, TableFlag
+from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, Status, TableFlag
 from wesher.common.output.messages import UserError
 from wesher.gateway.rules import FILTERED_MARK, Forwarding
+from wesher.gateway.system import select_bridges
 
 _FAMILIES: Final = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 
@@ -77,8 +80,12 @@ def _list_chains(forwarding: Forwarding, closed_interfaces: Mapping[int, Collect
         for net in overlay.forward_from:
             crossing.append(nft.match_output(overlay.interface) + nft.match_source(net) + nft.accept())
     for version, interfaces in closed_interfaces.items():
+        bridges = select_bridges(interfaces)
         for interface in sorted(set(interfaces) - forwarding.list_interfaces()):
-            crossing.append(nft.match_family(_FAMILIES[version]) + nft.match_input(interface) + nft.count_and_drop())
+            conditions = nft.match_family(_FAMILIES[version]) + nft.match_input(interface)
+            if interface in bridges:
+                conditions += nft.match_output(interface, Comparison.NOT_EQUAL)
+            crossing.append(conditions + nft.count_and_drop())
 
     is_untranslated = nft.match_direction(Direction.ORIGINAL)
     is_untranslated += nft.match_status(Status.SNAT | Status.DNAT, is_set=False)

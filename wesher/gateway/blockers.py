@@ -5,28 +5,33 @@ A packet has to pass every program's tables. wesher changes only its own, and le
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from wesher.common.firewalls.foreign_rules import BaseChain, Packet, is_dropped
 from wesher.common.firewalls.managers import Manager, recognize
+from wesher.common.service.systemd import has_systemd
 from wesher.gateway.foreign_tables import read_base_chains
-from wesher.gateway.rules import NAMES_PORT
+from wesher.gateway.rules import NAMES_PORT, get_family
 from wesher.gateway.system import VERSIONS
 
 
 class _Opening(NamedTuple):
-    """The commands that open a firewall, and whether their effect outlasts a reload.
+    """The commands that open a firewall, and whether it saves them, so that they outlast a reload and a reboot.
 
-    `sender_command` is repeated for each mesh or guest, between `first_commands` and `last_commands`. Most firewalls
-    would drop the replies too, which the last commands let through.
+    `sender_command` is repeated for each mesh or guest, and `entering_command` for each network in --forward-from,
+    between `first_commands` and `last_commands`. Most firewalls would drop the replies too, which the last commands let
+    through.
     """
 
     sender_command: str
+    entering_command: str = ""
     first_commands: Sequence[str] = ()
     last_commands: Sequence[str] = ()
-    is_permanent: bool = False
+    is_saved: bool = False
 
 
 _POLICY: Final = "firewall-cmd --permanent --policy=wesher"
@@ -35,29 +40,38 @@ _RELOAD: Final = "firewall-cmd --reload"
 _FORWARD_OPENINGS: Final = {
     Manager.FIREWALLD: _Opening(
         _POLICY + " --add-rich-rule='rule family=ipv{version} source address={source} accept'",
+        _POLICY + " --add-rich-rule='rule family=ipv{version} source address={source} "
+        "destination address={destination} accept'",
         first_commands=(
             "firewall-cmd --permanent --new-policy=wesher",
             f"{_POLICY} --add-ingress-zone=ANY",
             f"{_POLICY} --add-egress-zone=ANY",
         ),
         last_commands=(_RELOAD,),
-        is_permanent=True,
+        is_saved=True,
     ),
     Manager.DOCKER: _Opening(
         "{iptables} -I DOCKER-USER -i {interface} -j ACCEPT",
+        "{iptables} -I DOCKER-USER -s {source} -o {interface} -j ACCEPT",
         last_commands=("{iptables} -I DOCKER-USER -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
-        is_permanent=True,  # Docker never empties that chain
     ),
-    Manager.UFW: _Opening("ufw route allow in on {interface}", is_permanent=True),
+    Manager.UFW: _Opening(
+        "ufw route allow in on {interface}", "ufw route allow out on {interface} from {source}", is_saved=True
+    ),
     Manager.IPTABLES: _Opening(
         "{iptables} -I FORWARD -i {interface} -j ACCEPT",
+        "{iptables} -I FORWARD -s {source} -o {interface} -j ACCEPT",
         last_commands=("{iptables} -I FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
     ),
     Manager.NFT: _Opening(
         "nft insert rule {chain} iifname {interface} accept",
+        "nft insert rule {chain} {family} saddr {source} oifname {interface} accept",
         last_commands=("nft insert rule {chain} ct state established,related accept",),
     ),
 }
+
+_DOCKER_UNITS: Final = tuple(f"{prefix}/systemd/system/docker.service" for prefix in ("/etc", "/lib", "/usr/lib"))
+_DOCKER_DROP_INS: Final = "/etc/systemd/system/docker.service.d"
 
 _INPUT_OPENINGS: Final = {
     # firewalld accepts whatever was redirected, unless it has StrictForwardPorts=yes. Then it only accepts the ports
@@ -67,9 +81,9 @@ _INPUT_OPENINGS: Final = {
         "firewall-cmd --permanent --add-rich-rule='rule family=ipv{version} destination address={destination} "
         f"forward-port port=53 protocol=udp to-port={NAMES_PORT}'",
         last_commands=(_RELOAD,),
-        is_permanent=True,
+        is_saved=True,
     ),
-    Manager.UFW: _Opening(f"ufw allow in on {{interface}} to any port {NAMES_PORT}", is_permanent=True),
+    Manager.UFW: _Opening(f"ufw allow in on {{interface}} to any port {NAMES_PORT}", is_saved=True),
     Manager.IPTABLES: _Opening("{iptables} -I INPUT -i {interface} -m conntrack --ctstate DNAT -j ACCEPT"),
     Manager.NFT: _Opening("nft insert rule {chain} iifname {interface} ct status dnat accept"),
 }
@@ -86,13 +100,15 @@ _NAMES: Final = {Manager.DOCKER: "Docker", Manager.UFW: "ufw"}
 
 class Flow(NamedTuple):
     """Connections from a mesh or a guest, which arrive at `interface`, to a `destination` behind `exits`. With the
-    `hook` "input", they are queries for the guests' name server."""
+    `hook` "input", they are queries for the guests' name server. One that `is_entering` goes the other way: it
+    comes from a network behind `exits`, and leaves through the mesh's `interface`."""
 
     interface: str
     source: Network
     destination: Network
     exits: frozenset[str]
     hook: str = "forward"
+    is_entering: bool = False
 
     def list_packets(self) -> Sequence[Packet]:
         """Return the first packet, and its reply if that passes the same hook."""
@@ -102,8 +118,9 @@ class Flow(NamedTuple):
             query = Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", ports, is_redirected=True)
             return (query,)
 
-        first = Packet(tunnel, self.exits, self.source, self.destination, "new")
-        reply = Packet(self.exits, tunnel, self.destination, self.source, "established")
+        near, far = (self.exits, tunnel) if self.is_entering else (tunnel, self.exits)
+        first = Packet(near, far, self.source, self.destination, "new")
+        reply = Packet(far, near, self.destination, self.source, "established")
         return (first, reply)
 
 
@@ -145,13 +162,20 @@ def _make_warning(version: int, base: BaseChain, flows: Sequence[Flow]) -> str:
     if any(name.endswith("policy_wesher") for name in base.chains):  # firewalld would refuse to make it again
         commands = []
     iptables = base.program if base.table == "filter" else f"{base.program} -t {base.table}"
-    values = {"version": version, "chain": f"{base.family} {base.table} {base.name}", "iptables": iptables}
+    chain = f"{base.family} {base.table} {base.name}"
+    values = {"version": version, "family": get_family(version), "chain": chain, "iptables": iptables}
     for flow in flows:
-        commands.append(opening.sender_command.format(**values, **flow._asdict()))
+        template = opening.entering_command if flow.is_entering else opening.sender_command
+        interface = shlex.quote(flow.interface)
+        commands.append(template.format(**values, interface=interface, source=flow.source, destination=flow.destination))
     commands += [command.format(**values) for command in opening.last_commands]
-    fix = " && ".join(f"sudo {command}" for command in dict.fromkeys(commands))
-    if not opening.is_permanent:
-        fix += "  # until the next reload, unless you add it to your saved rules"
+    commands = list(dict.fromkeys(commands))
+
+    fix = " && ".join(f"sudo {command}" for command in commands)
+    if manager is Manager.DOCKER and _can_repeat_after_docker(flows):
+        fix += f" && {_format_docker_drop_in(commands)}"
+    elif not opening.is_saved:
+        fix += "  # until the next reload or reboot, unless you add it to your saved rules"
 
     if "legacy" in base.program:
         problem = f"table {base.table} of {base.program} drops {traffic}"
@@ -160,3 +184,24 @@ def _make_warning(version: int, base: BaseChain, flows: Sequence[Flow]) -> str:
     if manager in _NAMES:
         problem += f", probably {_NAMES[manager]}'s"
     return f"{problem}; run: {fix}"
+
+
+def _can_repeat_after_docker(flows: Sequence[Flow]) -> bool:
+    """Return whether Docker is a service of systemd here, and no interface has a name that a unit would misread."""
+    has_plain_names = all(shlex.quote(flow.interface) == flow.interface for flow in flows)
+    return has_plain_names and has_systemd() and any(map(os.path.exists, _DOCKER_UNITS))
+
+
+def _format_docker_drop_in(insertions: Sequence[str]) -> str:
+    """Return the commands that make each start of Docker repeat these commands of iptables, unless their rule exists.
+
+    Docker never empties the chain DOCKER-USER, but nothing saves it either. The file is appended to, because it may
+    have the rules of another mesh. A rule that fails doesn't keep Docker from starting.
+    """
+    lines = ["[Service]"]
+    for insertion in insertions:
+        insert = insertion.replace(" -I ", " -w -I ", 1)
+        check = insertion.replace(" -I ", " -w -C ", 1)
+        lines.append(f'ExecStartPost=-sh -c "{check} 2>/dev/null || {insert}"')
+    write = f"printf '%s\\n' {shlex.join(lines)} | sudo tee -a {_DOCKER_DROP_INS}/wesher.conf"
+    return f"sudo mkdir -p {_DOCKER_DROP_INS} && {write} && sudo systemctl daemon-reload"

@@ -10,6 +10,7 @@ import socket
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
 from functools import partial
+from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
@@ -69,6 +70,15 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
     for hops in hops_by_route:
         routes += hops
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
+
+
+def find_route(address: Address) -> KernelRoute | None:
+    """Return the most specific route to `address` in any table, or None if there is only a default route."""
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        parse = partial(_parse_route, [ip_network(address)], dict(socket.if_nameindex()))
+        hops_by_route = rtnetlink.read_routes(routing, parse)
+    routes = [hop for hops in hops_by_route for hop in hops if not is_catch_all(hop.destination)]
+    return max(routes, key=lambda route: route.destination.prefixlen, default=None)
 
 
 def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], body: bytes) -> list[KernelRoute] | None:

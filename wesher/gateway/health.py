@@ -52,7 +52,7 @@ def judge(
     for blocker in blockers:
         warnings.append(blocker.warning)
         for flow in blocker.flows:
-            if (flow.interface, flow.destination) in verdicts:
+            if not flow.is_entering and (flow.interface, flow.destination) in verdicts:
                 verdicts[flow.interface, flow.destination] = Fault.GATEWAY_BLOCKED
 
     for interface, subnet in verdicts:
@@ -93,6 +93,10 @@ def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
         for subnet in overlay.subnets:
             if subnet in interfaces_by_subnet:
                 yield Flow(overlay.interface, overlay.net, subnet, interfaces_by_subnet[subnet])
+        for net, links in read_exits(overlay.forward_from, {overlay.interface}).items():
+            if links:
+                interfaces = frozenset(link.interface for link in links)
+                yield Flow(overlay.interface, net, overlay.net, interfaces, is_entering=True)
     yield from dict.fromkeys(_list_guest_flows(plan, interfaces_by_subnet))
 
 

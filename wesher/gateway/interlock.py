@@ -49,7 +49,6 @@ _RULE: Final = (
     + attribute(_FRA_FWMASK, u32(FILTERED_MARK))
     + attribute(_FRA_PROTOCOL, bytes([rtnetlink.PROTOCOL_KERNEL]))  # or systemd-networkd would delete it
 )
-"""The rule has no priority, so the kernel puts it before all others but its own."""
 
 
 def engage(guests: Collection[Address]) -> None:
@@ -65,8 +64,9 @@ def engage(guests: Collection[Address]) -> None:
             return
 
         # Our rule is missing, or a VPN that started later has put its rules first. Add ours at the front, and then
-        # delete any older copies of it.
-        routing.change(rtnetlink.NEW_RULE, _RULE, CREATE)
+        # delete any older copies of it. Left to choose, the kernel would put it second, whichever rule is first.
+        lowest = min(filter(None, map(_get_priority, rules)), default=1)
+        routing.change(rtnetlink.NEW_RULE, _RULE + attribute(rtnetlink.RTA_PRIORITY, u32(lowest - 1)), CREATE)
         for rule in rules:
             if _is_ours(rule):
                 routing.change(rtnetlink.DELETE_RULE, rule, harmless=(errno.ENOENT,))
@@ -99,6 +99,8 @@ def _is_ours_first(rules: Iterable[bytes], guests: Collection[Address]) -> bool:
 
 def _can_bypass_ours(rule: bytes, guests: Collection[Address]) -> bool:
     """Return whether the rule may find another route to a guest. Nothing can be put before priority 0."""
-    rule_attributes = attributes(rule, rtnetlink.ROUTE.size)
-    priority = unpack_int(rule_attributes.get(rtnetlink.RTA_PRIORITY, b""))
-    return priority > 0 and any(guest in rtnetlink.destination(rule) for guest in guests)
+    return _get_priority(rule) > 0 and any(guest in rtnetlink.destination(rule) for guest in guests)
+
+
+def _get_priority(rule: bytes) -> int:
+    return unpack_int(attributes(rule, rtnetlink.ROUTE.size).get(rtnetlink.RTA_PRIORITY, b""))

@@ -15,6 +15,7 @@
     crossing   Drops what other hosts send, unless this host forwarded their packets before wesher or --forward-from
                lets them into the mesh. Drops whatever would leave for a subnet through the wrong interface. Also
                clamps the MSS.
+    bouncing   Drops what `crossing` couldn't tell from a bridge's own traffic; see `_list_bouncing_rules`.
     keeping    Exempts the mesh file's guests from all masquerading into a tunnel, including that of other programs.
     leaving    Masquerades, so that replies come back through this node.
     vouching   Has the last word on those guests, whom other nodes admit by their addresses; see `_list_vouching_rules`.
@@ -205,6 +206,7 @@ def build_table(
     exits: Mapping[Network, Collection[str]],
     own_addresses: Collection[Address] = (),
     translated: Mapping[Address, Address] | None = None,
+    bridges: Collection[str] = (),
 ) -> Table:
     """Return the table for this IP version.
 
@@ -212,6 +214,7 @@ def build_table(
     exits               the interfaces through which this host reaches each subnet
     own_addresses       this host's addresses, other than its address in a mesh
     translated          if this host is behind NAT, maps each of its public addresses to its own address behind it
+    bridges             those of the closed interfaces that may be bridges, which go on switching between their ports
 
     Raises ValueError for an interface name that nft can't express.
     """
@@ -219,10 +222,11 @@ def build_table(
     forwarding = forwarding.select(version)
     tunnels = forwarding.list_interfaces()  # these have rules of their own, so they are never closed
     closed_other_than_tunnels = sorted(set(closed_interfaces) - tunnels)
+    closed_bridges = [name for name in closed_other_than_tunnels if name in bridges]
     translated = translated or {}
 
     arriving = _list_arriving_rules(family, forwarding, own_addresses, translated)
-    crossing = _list_crossing_rules(family, forwarding, closed_other_than_tunnels, exits)
+    crossing = _list_crossing_rules(family, forwarding, closed_other_than_tunnels, closed_bridges, exits)
     leaving = _list_leaving_rules(family, forwarding)
     chains = [
         *_list_jump_targets(family, forwarding, translated),
@@ -233,6 +237,9 @@ def build_table(
         _Chain("leaving", leaving, Hook("nat", "postrouting", _SRCNAT - 1)),
         *_list_optional_chains(family, forwarding, translated),
     ]
+    if closed_bridges:
+        chains.append(_Chain("bouncing", _list_bouncing_rules(closed_bridges), Hook("filter", "postrouting", 0)))
+
     hooks = {chain.name: chain.hook for chain in chains if chain.hook}
     return Table(_format_table(family, chains, _list_shared_sets(family, forwarding)), hooks)
 
@@ -759,7 +766,11 @@ def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], co
 
 
 def _list_crossing_rules(
-    family: str, forwarding: Forwarding, closed_interfaces: Sequence[str], exits: Mapping[Network, Collection[str]]
+    family: str,
+    forwarding: Forwarding,
+    closed_interfaces: Sequence[str],
+    closed_bridges: Sequence[str],
+    exits: Mapping[Network, Collection[str]],
 ) -> Iterator[str]:
     """Yield the chain `crossing`, which clamps the MSS, and drops packets that leave or arrive by a wrong interface."""
     tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
@@ -774,8 +785,28 @@ def _list_crossing_rules(
     for subnet in dict.fromkeys(_list_subnets(forwarding.overlays)):
         allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a node can have an address in the subnet
         yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_format_interfaces(allowed)} drop"
+    if closed_bridges:
+        yield f"{_match_same_interface(closed_bridges)} accept"
     if closed_interfaces:
         yield f"iifname {_format_interfaces(closed_interfaces)} drop"
+
+
+def _list_bouncing_rules(closed_bridges: Sequence[str]) -> Iterator[str]:
+    """Yield the chain `bouncing`, which keeps this host from routing a packet back onto the closed bridge it came from.
+
+    With br_netfilter, a packet that a bridge merely switches looks just like that in the forward hook. After routing,
+    only the routed one still has an input interface (`br_nf_post_routing` in net/bridge/br_netfilter_hooks.c). Some of
+    the kernel's own packets have one too, such as those of neighbour discovery, but they have no Ethernet header yet.
+    """
+    yield "ct direction reply accept"
+    yield "ct status dnat accept"
+    yield f"{_match_same_interface(closed_bridges)} ether daddr != ff:ff:ff:ff:ff:ff drop"
+
+
+def _match_same_interface(interfaces: Sequence[str]) -> str:
+    """Match the packets that arrive on one of the `interfaces`, and leave through the same one."""
+    pairs = [f"{_quote(name)} . {_quote(name)}" for name in interfaces]
+    return f"iifname . oifname {_format_set(pairs)}"
 
 
 def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 plan.json   what the latest run was asked to forward, which the watcher maintains
 ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
+open-ip*    the interfaces that did, by a setting of their own
 names       see gateway/names/service.py
 roster      see gateway/roster.py
 verdicts    see ipc/verdicts.py

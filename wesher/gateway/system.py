@@ -3,8 +3,8 @@
 If forwarding is off, nothing on this host has needed it yet, and simply turning it on would let every neighbour use the
 host as a router. So we *close* the interfaces that exist at that moment: the table drops packets that other hosts ask
 us to forward through them. Interfaces that container engines and virtual machines create later stay open, unless one
-has a default route, which makes it an uplink. On a Kubernetes node nothing is closed, because such nodes may forward
-each other's packets between any interfaces.
+has a default route, which makes it an uplink. An interface that was forwarding by a setting of its own is never closed.
+Nor is any on a Kubernetes node, because such nodes may forward each other's packets between any interfaces.
 
 The kernel forgets all this at a reboot. Until then, a file in /run lists the closed interfaces.
 """
@@ -14,11 +14,15 @@ from __future__ import annotations
 import errno
 import os
 import re
+import socket
 from collections.abc import Collection
+from contextlib import closing
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
+from privhelper.netlink import Netlink, connect
+from privhelper.rtnetlink import read_links
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
@@ -30,6 +34,9 @@ from wesher.gateway.tables import Tables, list_active_chains, run_nft
 VERSIONS: Final = (4, 6)
 
 _CONF: Final = "/proc/sys/net/ipv{}/conf"
+_OWN_SWITCH: Final = {4: "forwarding", 6: "force_forwarding"}
+"""The sysctl that makes a single interface forward. IPv6 has had one since Linux 6.17."""
+
 _KUBELET: Final = "/var/lib/kubelet"
 _RANCHER: Final = "/etc/rancher"
 """Exists on k3s and RKE2 nodes. Other Kubernetes distributions have their users turn forwarding on themselves."""
@@ -40,6 +47,10 @@ class _Record(NamedTuple):
 
     has_table: bool  # a table has been loaded since boot, and wesher hasn't removed it
     closed_interfaces: set[str]
+    open_interfaces: set[str]  # those that were forwarding by their own setting
+
+
+_NOTHING_CLOSED: Final = _Record(has_table=True, closed_interfaces=set(), open_interfaces=set())
 
 
 def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
@@ -52,7 +63,7 @@ def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bo
         try:
             last_run = _read_record(version)
             if not forwarding.select(version).is_empty():
-                _enable(version, forwarding, exits, tables, last_run.closed_interfaces)
+                _enable(version, forwarding, exits, tables, last_run)
             elif last_run.has_table:
                 is_left_on_for_others |= _disable_or_leave_on(version, forwarding, tables, last_run.closed_interfaces)
         except ValueError as error:
@@ -87,32 +98,45 @@ def _update_interlock(guests: Collection[Address]) -> None:
             raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
 
 
-def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, already_closed: set[str]) -> None:
+def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, last_run: _Record) -> None:
     """Load the rules, record the closed interfaces, and only then turn forwarding on, so nothing passes unfiltered.
 
     The rules keep other hosts from using this one as a router through a *closed* interface (see the module's
-    docstring). `already_closed` are the interfaces that an earlier run has closed.
+    docstring).
     """
     is_off = not is_forwarding(version)
-    closed_interfaces = _choose_interfaces_to_close(version, already_closed, is_forwarding_off=is_off)
+    record = _sort_interfaces(version, last_run, is_forwarding_off=is_off)
 
-    tables.load(version, _build_table_for_host(version, forwarding, exits, closed_interfaces))
-    _write_record(version, closed_interfaces)
+    tables.load(version, _build_table_for_host(version, forwarding, exits, record.closed_interfaces))
+    _write_record(version, record)
     if is_off:
         _set_forwarding(version, 1)
 
 
-def _choose_interfaces_to_close(version: int, already_closed: set[str], *, is_forwarding_off: bool) -> set[str]:
-    """Return the interfaces through which other hosts must not use this one as a router."""
+def _sort_interfaces(version: int, last_run: _Record, *, is_forwarding_off: bool) -> _Record:
+    """Decide through which interfaces other hosts must not use this one as a router."""
     if os.path.exists(_RANCHER):  # a Kubernetes node may forward between any interfaces
-        return set()
-    if already_closed:
+        return _NOTHING_CLOSED
+    if last_run.closed_interfaces:
         # Keep the earlier list even if `sysctl --system` has turned forwarding off again. A fresh list would include
         # the interfaces of containers that have started since, which must keep working.
-        return already_closed | read_uplinks(version)
-    if is_forwarding_off:
-        return {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
-    return set()  # the host forwards already, and may rely on that
+        uplinks = read_uplinks(version) - last_run.open_interfaces
+        return last_run._replace(closed_interfaces=last_run.closed_interfaces | uplinks)
+    if not is_forwarding_off:  # the host forwards already, and may rely on that
+        return _NOTHING_CLOSED
+
+    interfaces = _list_interfaces(version)
+    open_interfaces = {name for name in interfaces if _read_sysctl(version, name, _OWN_SWITCH[version])}
+    return _Record(has_table=True, closed_interfaces=interfaces - open_interfaces, open_interfaces=open_interfaces)
+
+
+def select_bridges(interfaces: Collection[str]) -> set[str]:
+    """Return those of the `interfaces` that are bridges, or are gone and may come back as one. Proxmox creates a bridge
+    of the same name each time that it starts a virtual machine."""
+    if not interfaces:
+        return set()
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        return set(interfaces) - {link.name for link in read_links(routing) if link.kind != "bridge"}
 
 
 def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed_interfaces: set[str]) -> Table:
@@ -127,7 +151,8 @@ def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, cl
         own_addresses = read_other_addresses(tunnels)
 
     translated = find_translated(forwarding.select(version).guests)
-    return build_table(version, forwarding, closed_interfaces, exit_interfaces, own_addresses, translated)
+    bridges = select_bridges(closed_interfaces)
+    return build_table(version, forwarding, closed_interfaces, exit_interfaces, own_addresses, translated, bridges)
 
 
 def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, closed_interfaces: set[str]) -> bool:
@@ -143,16 +168,18 @@ def _disable_or_leave_on(version: int, forwarding: Forwarding, tables: Tables, c
         new_interfaces = interfaces - known_interfaces
         if new_interfaces:
             # A container engine may have created them, and rely on forwarding. Keep the old interfaces closed.
-            tables.load(version, build_table(version, forwarding, closed_interfaces, exits={}))
+            bridges = select_bridges(closed_interfaces)
+            tables.load(version, build_table(version, forwarding, closed_interfaces, exits={}, bridges=bridges))
             return True
         _set_forwarding(version, 0)
 
     if GUESTS_INTERFACE in interfaces:  # keep a table, because without one, guests would reach all of this host
         tables.load(version, build_table(version, forwarding, closed_interfaces=(), exits={}))
-        _write_record(version, closed_interfaces=())
+        _write_record(version, _NOTHING_CLOSED)
     else:
         tables.remove(version)
         state.remove(_get_state_path(version))
+        state.remove(_get_state_path(version, "open-"))
     return False
 
 
@@ -208,13 +235,28 @@ def can_expire_guests() -> bool:
 
 
 def _set_forwarding(version: int, value: int) -> None:
-    """Turn forwarding on (1) or off (0). Before turning it on for IPv6, raise accept_ra from 1 to 2, or the host would
-    ignore the router advertisements from which it may get its address (ip-sysctl.rst)."""
-    if version == 6 and value:
-        for name in os.listdir(_CONF.format(6)):
-            if _read_sysctl(6, name, "accept_ra") == 1:
-                _write_sysctl(6, name, "accept_ra", 2)
+    """Turn forwarding on (1) or off (0), and undo what else the kernel changes along with it (ip-sysctl.rst).
+
+    For IPv4, that is whether it accepts ICMP redirects. For IPv6, every interface's own `forwarding` follows, which
+    decides nothing but whether the host behaves as a router there. A router ignores advertisements, and claims the
+    first address of each prefix, where some providers have their gateway.
+    """
+    kept = []
+    if version == 4:
+        kept = [("all", "accept_redirects")]
+    elif value:
+        names = set(os.listdir(_CONF.format(6))) - {"all"}
+        kept = [(name, setting) for setting in ("forwarding", "accept_ra") for name in names]
+    before = {(name, setting): _read_sysctl(version, name, setting) for name, setting in kept}
+
+    for (name, setting), old_value in before.items():
+        if setting == "accept_ra" and old_value == 1:  # or the kernel deletes the advertised routes at once
+            _write_sysctl(version, name, setting, 2)
     _write_sysctl(version, "all", "forwarding", value)
+
+    for (name, setting), old_value in before.items():
+        if _read_sysctl(version, name, setting) != old_value:
+            _write_sysctl(version, name, setting, old_value)
 
 
 def _list_interfaces(version: int) -> set[str]:
@@ -231,9 +273,12 @@ def _read_sysctl(version: int, interface: str, setting: str) -> int:
 
 
 def _write_sysctl(version: int, interface: str, setting: str, value: int) -> None:
+    """Change a setting of an interface, unless that has disappeared in the meantime. Raises UserError."""
     try:
         with open(f"{_CONF.format(version)}/{interface}/{setting}", "w", encoding="ascii") as file:
             file.write(str(value))
+    except FileNotFoundError:
+        return
     except OSError as error:
         raise UserError(
             f"forwarding cannot be turned on from here ({error.strerror}); run on the host itself: "
@@ -241,18 +286,20 @@ def _write_sysctl(version: int, interface: str, setting: str, value: int) -> Non
         ) from None
 
 
-def _get_state_path(version: int) -> str:
-    return f"{GATEWAY_DIR}/{get_family(version)}"
+def _get_state_path(version: int, prefix: str = "") -> str:
+    return f"{GATEWAY_DIR}/{prefix}{get_family(version)}"
 
 
 def _read_record(version: int) -> _Record:
     text = state.read(_get_state_path(version))
     if text is None:
-        return _Record(has_table=False, closed_interfaces=set())
-    return _Record(has_table=True, closed_interfaces=set(text.split()))
+        return _Record(has_table=False, closed_interfaces=set(), open_interfaces=set())
+    open_text = state.read(_get_state_path(version, "open-")) or ""
+    return _Record(has_table=True, closed_interfaces=set(text.split()), open_interfaces=set(open_text.split()))
 
 
-def _write_record(version: int, closed_interfaces: Collection[str]) -> None:
+def _write_record(version: int, record: _Record) -> None:
     """Record that a table is loaded, and which interfaces it closes."""
-    if _read_record(version) != _Record(has_table=True, closed_interfaces=set(closed_interfaces)):
-        state.write(_get_state_path(version), " ".join(sorted(closed_interfaces)))
+    if _read_record(version) != record:
+        state.write(_get_state_path(version, "open-"), " ".join(sorted(record.open_interfaces)))
+        state.write(_get_state_path(version), " ".join(sorted(record.closed_interfaces)))

@@ -14,6 +14,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
 from wesher.admin.diagnosis.guests import examine_guest
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
+from wesher.admin.diagnosis.outsiders import find_barriers
 from wesher.admin.diagnosis.steps import find_cause
 from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_port, try_direct_path
 from wesher.admin.guests.listing import read_guest_list
@@ -90,6 +91,8 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
     cause = find_cause(steps)
     if cause is not None and other is None and guest is None:
         notes += _describe_held_name(daemon, status, far)
+    if other is None and guest is None and not _is_peer(far, status):
+        notes += [f"Note: {barrier}" for barrier in find_barriers(daemon, status, node)]
     if cause is not None and cause.fault in _UNKNOWN_DEVICE and status.node.approved:
         notes.append("If it is a guest, this node neither serves nor admits it; run: wesher-owner why NAME NODE:PORT")
     return Examination(near, far, steps, notes)
