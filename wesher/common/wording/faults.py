@@ -492,6 +492,13 @@ class Fault(Enum):
         "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
         "if its containers need that address, give the bridge a name that starts with `docker`, or each time it is "
         "created, run: sudo ip link set dev {bridge} group {group}")
+    OUTSIDERS_DROPPED = (
+        "this node drops what other hosts on {link} send to the mesh",
+        "to give all of {network} this node's access, [--forward-from +{network}]; or if {link} only leads to this "
+        "host's own containers or virtual machines, each time it is created, run: sudo ip link set dev {link} group "
+        "{group}")
+    NOT_A_GATEWAY = ("this node drops what the mesh sends to {network}",
+        "to make it a gateway for that subnet, [--routes +{network}]")
     LARGE_PACKETS_LOST = "small packets get through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
     PATH_TOO_NARROW = ("the path MTU to {name} is too small for tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")
