@@ -24,8 +24,8 @@ _FORMS: Final = "use a duration such as 12h, 7d or 2w, a day such as friday or 2
 def parse_deadline(text: str, now: float, zone: tzinfo | None = None) -> int:
     """Return the time that `text` stands for, in seconds since 1970. Raises ValueError unless it is in the future.
 
-    A day without a time lasts until its end. A weekday is the next one, which may be today. A time without an offset is
-    in the `zone`, which defaults to this computer's.
+    A day without a time, or with 24:00, lasts until its end. A weekday is the next one, which may be today. A time
+    without an offset is in the `zone`, which defaults to this computer's.
     """
     words = " ".join(text.lower().split())
     if duration := _DURATION.fullmatch(words):
@@ -49,7 +49,10 @@ def _find_moment(match: re.Match[str], now: float, zone: tzinfo | None) -> int:
     if match["time"]:
         hours, _, rest = match["time"].partition(":")
         offset = "Z" if match["zone"] in ("z", "utc") else match["zone"] or ""
-        clock_time = time.fromisoformat(f"{hours:0>2}:{rest}{offset}")
+        digits = f"{hours:0>2}:{rest}"
+        if digits in ("24:00", "24:00:00"):  # Python 3.14 would take that for the start of the day
+            digits = _END_OF_DAY.isoformat()
+        clock_time = time.fromisoformat(digits + offset)
     zone = clock_time.tzinfo or zone
 
     today = datetime.fromtimestamp(now, zone).date()
