@@ -42,6 +42,7 @@ from wesher.owner.rollout.suspects import list_suspects
 from wesher.owner.survey.hosts import survey_mesh
 from wesher.owner.terminal import noting
 from wesher.owner.views.members import quote_unsigned
+from wesher.owner.views.ssh_keys import advise_removing_ssh_key
 
 
 def list_owners(project: Project) -> None:
@@ -188,8 +189,9 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
         losses = list(_describe_lapsing_approvals(signing, lapsing, leavers_statements))
         losses += _describe_unchangeable_members(nodes, leaver, new_inventory)
         warnings = _list_unsigned_warnings(nodes)
+        advice = advise_removing_ssh_key(inventory, holder="This owner probably also has")
         question = f"Remove the owner {leaver}?"
-        terminal.confirm(question, *losses, warnings=warnings, is_given=yes, no="nothing was changed")
+        terminal.confirm(question, *advice, *losses, warnings=warnings, is_given=yes, no="nothing was changed")
         if losses and yes and not cut_off:
             raise CommandError(
                 "nothing was changed, because that may cut members off; if you want that, pass --cut-off"
@@ -278,6 +280,8 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
     inventory = project.read_trusted().inventory
     net = require_net(inventory)
     chosen = select_logins(inventory, words)
+    holder = "Before you go on: a stolen computer with an owner key usually also has"
+    terminal.say(*advise_removing_ssh_key(inventory, holder))
 
     with project.open_session() as session:
         excluded = inventory.nodes.keys() - chosen.keys()

@@ -35,6 +35,7 @@ from wesher.owner.rollout.outage import read_gateways, warn_of_lost_subnets
 from wesher.owner.rollout.revocation import Revocation
 from wesher.owner.rollout.rollout import Rollout
 from wesher.owner.rollout.targets import Targets
+from wesher.owner.views.ssh_keys import advise_removing_ssh_key
 
 _TIDY_UP_HINT: Final = "To take the revoked guests out of the nodes' settings, run: wesher-owner apply"
 
@@ -60,6 +61,9 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     with project.open_session() as session:
         revocation = Revocation(project, session, inventory, targets, cut_off)
         revocation.prepare(is_stolen=True)
+        if _has_personal_device(revocation):
+            holder = "An administrator's device may also have an owner key (see `owners replace`), and"
+            terminal.say(*advise_removing_ssh_key(inventory, holder))
         revocation.confirm(Consent(yes=yes))
         revocation.cut_off_guests()
         revocation.sign()
@@ -95,6 +99,13 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
             with suppress(CommandError, OSError):  # the file is missing or unreadable
                 for name in sorted(filter(GUEST_NAME.fullmatch, revocation.guest_revocation.list_names())):
                     project.point_out_mentions(name)
+
+
+def _has_personal_device(revocation: Revocation) -> bool:
+    """Return whether somebody's own computer may be among the targets: a guest, or a node that ssh doesn't lead to."""
+    servers = {name for name, login in revocation.inventory.logins.items() if not login.is_personal}
+    other_nodes = [word for word in revocation.node_words if word not in servers and not word.endswith("*")]
+    return bool(other_nodes or revocation.guest_revocation.guests)
 
 
 def _forget_revoked_guests(
