@@ -38,7 +38,9 @@ LATE_GATEWAY: Final = "wesher gateway --routes 192.168.7.0/24 --forward-from 192
 def forwards(machine: Machine) -> list[bool]:
     """Return whether the mesh reaches the office, and the office the mesh."""
     pings = (("wgoverlay", "192.168.7.2"), ("office", "10.1.2.2"))
-    return [not machine.run("nsenter", f"--net=/run/netns/{name}", "ping", "-c1", "-W2", to).status for name, to in pings]
+    return [
+        not machine.run("nsenter", f"--net=/run/netns/{name}", "ping", "-c1", "-W2", to).status for name, to in pings
+    ]
 
 
 def test_the_fix_for_dockers_firewall_outlasts_a_reboot(

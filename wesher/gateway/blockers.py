@@ -167,7 +167,9 @@ def _make_warning(version: int, base: BaseChain, flows: Sequence[Flow]) -> str:
     for flow in flows:
         template = opening.entering_command if flow.is_entering else opening.sender_command
         interface = shlex.quote(flow.interface)
-        commands.append(template.format(**values, interface=interface, source=flow.source, destination=flow.destination))
+        commands.append(
+            template.format(**values, interface=interface, source=flow.source, destination=flow.destination)
+        )
     commands += [command.format(**values) for command in opening.last_commands]
     commands = list(dict.fromkeys(commands))
 
