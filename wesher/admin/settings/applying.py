@@ -112,8 +112,10 @@ def describe_restart(
 
 
 def _affects_forwarding(plan: SettingsPlan) -> bool:
-    """The forwarding rules depend on the advertised subnets and, if this node has guests, on the access rules."""
-    return "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE))
+    """The forwarding rules depend on the networks behind this node and, if it has guests, on the access rules."""
+    if "WESHER_ROUTES" in plan.changed or "WESHER_FORWARD_FROM" in plan.changed:
+        return True
+    return ALLOW in plan.changed and os.path.exists(GUESTS_FILE)
 
 
 def _describe_local_overlaps(options: StartOptions) -> list[str]:
