@@ -132,6 +132,7 @@ class Site:
     @contextmanager
     def run_host(self, *options: str) -> Iterator[None]:
         daemon = start(self.host, "--join", self.peer.address, *options)
+        until(lambda: status(self.host), 10, "the host is up")
         yield
         daemon.signal(signal.SIGTERM)
         daemon.wait(20)
