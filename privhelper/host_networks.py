@@ -23,18 +23,16 @@ from privhelper.netlink import (
     messages,
     unpack_int,
 )
-from privhelper.options import Pinned, intersect
+from privhelper.options import Pinned
 from privhelper.resolvers import read_resolvers
 from privhelper.rules import PeerVerdict, Surroundings
 
 # How instances of wesher recognise what they have made (routes.py).
 ALIAS: Final = "wesher"  # the alias of all our links
-DIRECT_METRIC: Final = 4240  # our routes to subnets have this metric or a higher one
+SUBNET_METRIC: Final = 4240  # our routes to subnets have a higher metric than this
 _INSTANCE_PREFIX: Final = 0x7765_0000  # "we" in the upper half of an instance number
 
-# The routing tables of subnet_rules.py, which all instances share.
-SUBNET_TABLE: Final = 5788
-DIRECT_TABLE: Final = 5789
+SUBNET_TABLE: Final = 5788  # the routing table of subnet_rules.py, which all instances share
 
 _GUESTS_LINK: Final = "wesher-guests"
 _VIRTUAL_PORTS: Final = ("veth", "tun", "dummy")  # the kinds of link that lead to containers and virtual machines
@@ -63,7 +61,7 @@ def instance_number(interface: str) -> int:
 
 
 def unpack_instance(route: Mapping[int, bytes]) -> int:
-    """Return the instance number in the attributes of a blocking or direct route, or 0 for any other route."""
+    """Return the instance number in the attributes of a blocking route, or 0 for any other route."""
     metrics = attributes(route.get(rt.RTA_METRICS, b""))
     number = unpack_int(metrics.get(rt.RTAX_SSTHRESH, b""))
     return number if (number & ~0xFFFF) == _INSTANCE_PREFIX else 0
@@ -71,14 +69,14 @@ def unpack_instance(route: Mapping[int, bytes]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class HostRoute:
-    """A route in the main table, the local table or one of ours."""
+    """A route in the main table, the local table or ours."""
 
     destination: Network
     kind: int
     protocol: int
     links: frozenset[int]
     gateways: tuple[Address, ...]
-    instance: int  # for a blocking or direct route (routes.py), the instance that made it; otherwise 0
+    instance: int  # for a blocking route (routes.py), the instance that made it; otherwise 0
     metric: int = 0
     table: int = rt.MAIN_TABLE
     source: Address | None = None  # the one that it gives new connections, if it names one
@@ -123,10 +121,9 @@ def read_networks(
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
     """Decode a route, or return None if it is irrelevant.
 
-    All routes in our own tables are relevant, and one in the main or the local table if any of these is true:
+    All routes in our own table are relevant, and one in the main or the local table if any of these is true:
 
         - it uses our link, whose ifindex is `own_link` (0 if there is no link yet)
-        - it has the metric of our direct routes (routes.py)
         - it delivers to this host
         - it comes from a DHCP client
         - its destination or one of its gateways lies inside `overlay`
@@ -136,7 +133,7 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
         return None
     route = attributes(body, rt.ROUTE.size)
     table = unpack_int(route[rt.RTA_TABLE])
-    is_in_own_table = table in (SUBNET_TABLE, DIRECT_TABLE)
+    is_in_own_table = table == SUBNET_TABLE
     if not is_in_own_table and table not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
         return None
 
@@ -146,7 +143,6 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
     is_relevant = (
         is_in_own_table
         or own_link in links
-        or metric == DIRECT_METRIC
         or kind in rt.OF_THIS_HOST
         or protocol == rt.PROTOCOL_DHCP
         or _is_inside(destination, prefix_length, overlay)
@@ -264,7 +260,7 @@ def _find_origins(
     host: HostNetworks, overlay: Network, resolvers: Iterable[Address], *, own_link: int, other_instances: set[int]
 ) -> _Origins:
     """Sort the host's resolvers, addresses and routes by who has put them there. Leave out what is on our own link,
-    and the blocking and direct routes (routes.py) of every instance of wesher."""
+    and the blocking routes (routes.py) of every instance of wesher."""
     origins = _Origins(host, other_instances)
     origins.needed.update(resolvers)
     for address in host.addresses:
@@ -272,8 +268,8 @@ def _find_origins(
             origins.add_address(address)
 
     for route in host.routes:
-        is_blocking_or_direct = route.instance != 0  # only those routes carry an instance's number
-        if is_blocking_or_direct or route.links == {own_link}:
+        is_blocking = route.instance != 0  # only those routes carry an instance's number
+        if is_blocking or route.links == {own_link}:
             continue
         if _counts_as_network(route, overlay):
             origins.add_route(route)
@@ -332,27 +328,12 @@ def _select_within(networks: Iterable[Network], overlay: Network) -> set[Network
 # --- what the kernel has of ours -------------------------------------------------------------------------------------
 
 
-class Attachment(NamedTuple):
-    """This host's `address` on `link`, in a network that overlaps the accepted `subnet`."""
-
-    subnet: Network
-    link: int
-    address: Address
-    is_wider: bool  # the network contains more than the subnet
-
-
 class LocalNetworks(NamedTuple):
     """What the rules for the accepted subnets depend on (subnet_rules.py)."""
 
-    attachments: tuple[Attachment, ...] = ()
+    attachments: tuple[rt.HostAddress, ...] = ()  # this host's, on the other networks that overlap an accepted subnet
     internal: tuple[Network, ...] = ()  # the networks of this host's own containers, virtual machines and guests
-    resolvers: Collection[Address] | None = None  # None if they are unknown
-
-
-class DirectRoute(NamedTuple):
-    to: Network
-    link: int
-    table: int
+    resolvers: Collection[Address] = ()
 
 
 @dataclass(slots=True)
@@ -363,19 +344,17 @@ class OwnRoutes:
     routed: set[Address] = field(default_factory=set)  # with our tunnel route
     blocked: set[Address] = field(default_factory=set)  # with our blocking route
     shadowed: set[Address] = field(default_factory=set)  # where another program's route comes first
-    direct: set[DirectRoute] = field(default_factory=set)
     local: LocalNetworks = field(default_factory=LocalNetworks)
 
 
 def find_own_routes(
-    host: HostNetworks, pinned: Pinned, own_link: int, resolvers: Collection[Address] | None = None
+    host: HostNetworks, pinned: Pinned, own_link: int, resolvers: Collection[Address] = ()
 ) -> OwnRoutes:
     """Pick this instance's addresses and routes out of `host`, along with the networks that overlap its subnets."""
     instance = instance_number(pinned.interface)
     wesher_links = {own_link} | {link.index for link in host.links if link.alias == ALIAS}
     own_routes = OwnRoutes(
         addresses={address.local for address in host.addresses if address.index == own_link},
-        direct=_find_direct_routes(host, instance),
         local=find_local_networks(host, pinned.accepted_subnets, wesher_links)._replace(resolvers=resolvers),
     )
 
@@ -409,16 +388,7 @@ def _is_foreign_ipv4_route(route: HostRoute, wesher_links: set[int]) -> bool:
 def _may_route_a_peer(route: HostRoute) -> bool:
     """Return whether `route` could be a peer's tunnel or blocking route, or compete with one: it is for a single
     address that isn't this host's, and its metric is below those of our routes to subnets."""
-    return route.is_host_route and route.metric < DIRECT_METRIC and route.kind not in rt.OF_THIS_HOST
-
-
-def _find_direct_routes(host: HostNetworks, instance: int) -> set[DirectRoute]:
-    """Return the direct routes that `instance` has made."""
-    direct_routes: set[DirectRoute] = set()
-    for route in host.routes:
-        if route.instance == instance and route.metric == DIRECT_METRIC:
-            direct_routes.update(DirectRoute(route.destination, link, route.table) for link in route.links)
-    return direct_routes
+    return route.is_host_route and route.metric < SUBNET_METRIC and route.kind not in rt.OF_THIS_HOST
 
 
 def find_local_networks(host: HostNetworks, subnets: Collection[Network], wesher_links: set[int]) -> LocalNetworks:
@@ -439,23 +409,8 @@ def find_local_networks(host: HostNetworks, subnets: Collection[Network], wesher
             if address.index in internal_links and address.is_permanent and address.prefix > subnet.prefixlen:
                 internal.append(address.network)
             else:
-                is_wider = address.prefix < subnet.prefixlen
-                attachments.append(Attachment(subnet, address.index, address.local, is_wider=is_wider))
+                attachments.append(address)
     return LocalNetworks(tuple(attachments), tuple(internal))
-
-
-def list_direct_routes(pinned: Pinned, local: LocalNetworks) -> dict[DirectRoute, Address]:
-    """Return the direct routes (routes.py) that there should be, each with this host's address on its link."""
-    direct_routes = {}
-    for subnet, link, address, is_wider in local.attachments:
-        if not is_wider:
-            continue
-        inside_parts = intersect([subnet], pinned.inside_parts)
-        for part in inside_parts:
-            direct_routes[DirectRoute(part, link, rt.MAIN_TABLE)] = address
-        if subnet not in inside_parts:
-            direct_routes[DirectRoute(subnet, link, DIRECT_TABLE)] = address
-    return direct_routes
 
 
 # --- following changes -----------------------------------------------------------------------------------------------

@@ -11,8 +11,6 @@ from privhelper.addressing import Address
 RESOLV_CONF: Final = "/etc/resolv.conf"
 MAX_RESOLV_CONF_BYTES: Final = 1 << 16
 
-_RESOLVED_STUB: Final = ip_address("127.0.0.53")
-
 
 def parse_resolv_conf(resolv_conf: str) -> list[Address]:
     """Return the resolvers in the text of a resolv.conf, skipping invalid addresses."""
@@ -25,22 +23,20 @@ def parse_resolv_conf(resolv_conf: str) -> list[Address]:
     return resolvers
 
 
-def read_resolvers(fd: int | None, likely: Collection[Address]) -> Collection[Address] | None:
-    """Return the servers that the host asks now, given RESOLV_CONF as `fd`. With systemd-resolved, those are taken to
-    be the `likely` ones. It ties its UDP queries to the link of a lease's server, so any others still get those.
+def read_resolvers(fd: int | None, likely: Collection[Address]) -> Collection[Address]:
+    """Return the servers that the host asks now, given RESOLV_CONF as `fd`.
 
-    Return None if there is no telling: a local cache chooses them, or the file was replaced, and we can open no other.
+    They are taken to be the `likely` ones if a local cache chooses them, or if the file was replaced, because we can
+    open no other. systemd-resolved ties its UDP queries to the link of a lease's server, so any others still get those.
     """
     if fd is None:
-        return None
+        return likely
     try:
         listed = parse_resolv_conf(os.pread(fd, MAX_RESOLV_CONF_BYTES, 0).decode(errors="replace"))
         is_replaced = not os.path.samestat(os.fstat(fd), os.stat(RESOLV_CONF))
     except OSError:
-        return None
-
-    if _RESOLVED_STUB in listed:
         return likely
+
     if is_replaced or any(resolver.is_loopback for resolver in listed):
-        return None
+        return [*listed, *likely]
     return listed

@@ -16,10 +16,8 @@ A relayed packet travels through two tunnels, and at full size would be fragment
 relayed peer has a smaller MTU, which open connections follow at once, and a matching MSS, which tells the other end.
 
 An accepted subnet has the same two routes, which never change, because a failover only touches WireGuard's allowed IPs.
-They are in two tables. In the main one, their metrics are high, so a local network with the same prefix wins, and the
-rules of subnet_rules.py decide which packets may go there. A wider local network would lose to the longer prefix, so
-while the host is attached to one, we add a *direct route* to it: in the main table if the host is inside the subnet,
-and otherwise in a table that only the exempt packets take.
+They are in a table of their own, and the rules of subnet_rules.py decide which packets take it. The main table stays as
+it would be without the subnet, for the answers to hosts that call from outside the tunnels.
 
 Another VPN may keep its routes in a table of its own, which the kernel consults before the main table. Our *routing
 rule* comes earlier still: for overlay addresses, the main table's host routes decide first, and the other VPN keeps the
@@ -37,16 +35,7 @@ from typing import Final, NamedTuple
 from privhelper import rtnetlink as rt
 from privhelper import subnet_rules
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import (
-    ALIAS,
-    DIRECT_METRIC,
-    SUBNET_TABLE,
-    DirectRoute,
-    LocalNetworks,
-    OwnRoutes,
-    instance_number,
-    list_direct_routes,
-)
+from privhelper.host_networks import ALIAS, SUBNET_METRIC, SUBNET_TABLE, LocalNetworks, OwnRoutes, instance_number
 from privhelper.lifetime import TunnelsLost
 from privhelper.netlink import APPEND, CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, nested, u32, unpack_int
 from privhelper.options import Pinned
@@ -54,8 +43,8 @@ from privhelper.options import Pinned
 # The metrics of our routes, by IP version where that matters. In IPv6, 0 would mean 1024.
 TUNNEL_METRIC: Final = {4: 0, 6: 1}
 _BLOCKING_METRIC: Final = {4: 0, 6: 2}
-SUBNET_TUNNEL_METRIC: Final = DIRECT_METRIC + 1
-SUBNET_BLOCKING_METRIC: Final = DIRECT_METRIC + 2
+SUBNET_TUNNEL_METRIC: Final = SUBNET_METRIC + 1
+SUBNET_BLOCKING_METRIC: Final = SUBNET_METRIC + 2
 
 RULE_PRIORITY: Final = 100
 """Our rule's usual priority. The kernel consults lower numbers first, and most other VPNs use higher ones."""
@@ -72,6 +61,7 @@ _MIN_MTU_BYTES: Final = {4: 68, 6: 1280}
 _RULE_ATTRIBUTES: Final = (
     *(rt.RTA_PRIORITY, rt.RTA_TABLE, rt.RTA_DST, rt.RTA_SRC, rt.FRA_IIFNAME, rt.FRA_UID_RANGE),
     *(rt.FRA_IP_PROTO, rt.FRA_SPORT_RANGE, rt.FRA_DPORT_RANGE),
+    *(rt.FRA_FWMARK, rt.FRA_GOTO, rt.FRA_SUPPRESS_PREFIXLEN),
 )
 """What tells our rules apart. The kernel describes a rule with further attributes than it was given."""
 
@@ -132,8 +122,8 @@ class Routes:
         self._agent_uid = agent_uid
         self._local = LocalNetworks()  # as of the last `repair`
 
-        # Several instances of wesher may run on one host, so each marks its rules and its blocking and direct routes
-        # with a number. Routes have no field for such a mark, so we borrow their TCP setting `ssthresh`.
+        # Several instances of wesher may run on one host, so each marks its rules and its blocking routes with a
+        # number. Routes have no field for such a mark, so we borrow their TCP setting `ssthresh`.
         self._instance = u32(instance_number(pinned.interface))
         self._instance_metrics = nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
         self._rule_marks = (
@@ -154,12 +144,10 @@ class Routes:
     def block(self, to: Address | Network, *, is_tunnelled: bool = False) -> None:
         """Add a blocking route for `to`, in front of other programs' routes. If `to` already `is_tunnelled`, the route
         is appended instead, so that it stays behind our tunnel route."""
-        for route in _copy_for_tables(to, self._encode_block(to)):
-            self._add(route, APPEND if is_tunnelled else 0)
+        self._add(self._encode_block(to), APPEND if is_tunnelled else 0)
 
     def unblock(self, to: Address | Network) -> None:
-        for route in _copy_for_tables(to, self._encode_block(to)):
-            self._delete(rt.DELETE_ROUTE, route)
+        self._delete(rt.DELETE_ROUTE, self._encode_block(to))
 
     def add_tunnel(self, to: Address | Network) -> None:
         self._add(self._encode_tunnel(to))
@@ -186,8 +174,7 @@ class Routes:
 
     def remove_tunnel(self, to: Address | Network) -> None:
         for _ in range(2):  # there are two routes if `route_peer` was interrupted
-            for route in _copy_for_tables(to, self._encode_tunnel(to)):
-                self._delete(rt.DELETE_ROUTE, route)
+            self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
 
     def delete_link(self, blocked: Iterable[Address]) -> None:
         """Delete the link if it still exists. If the administrator created it, only remove what we have put on it: the
@@ -207,7 +194,7 @@ class Routes:
     # --- undoing other programs' changes; `repair_link` and `repair` return a short label for each fault
 
     def repair_link(self) -> list[str]:
-        """Restore the link's settings, our routing rule and the accepted subnets' routes. Return a short label for each
+        """Restore the link's settings, our routing rule and the accepted subnets' blocks. Return a short label for each
         fault in the settings or the rule. Raises TunnelsLost if the link is gone."""
         answer = self._routing.ask(rt.GET_LINK, self._encode_link())
         if answer is None:
@@ -230,10 +217,8 @@ class Routes:
         if was_rule_missing and is_rule_expected:
             faults.append("routing rule")
 
-        # Each subnet needs a tunnel route, and a blocking route as its fallback. Adding an existing route does nothing.
         for subnet in self._pinned.accepted_subnets:
-            self.block(subnet)
-            self.add_tunnel(subnet)
+            self.block(subnet)  # adding an existing route does nothing
         return faults
 
     def place_rule(self) -> bool:
@@ -270,8 +255,7 @@ class Routes:
         local = self._local._replace(internal=(*self._local.internal, *smaller_nets))
 
         listed = subnet_rules.list_rules(self._pinned, local, self.assigned, self._agent_uid, is_followed=is_followed)
-        in_order = sorted(dict.fromkeys(listed), key=lambda rule: rule.step)
-        self._replace_rules(present, [self._encode_step(rule, rules.priority) for rule in in_order])
+        self._replace_rules(present, [self._encode_step(rule, rules.priority) for rule in listed])
 
     def _read_rules(self) -> _Rules:
         own_rules = []
@@ -292,8 +276,8 @@ class Routes:
     def _replace_rules(self, present: list[bytes], wanted: list[bytes]) -> bool:
         """Turn the `present` rules into the `wanted` ones, and return whether any was missing.
 
-        Both are in the kernel's order. We add from the front and delete from the back, so that no rule is ever in force
-        without the exceptions that precede it.
+        We add from the front and delete from the back, so that no rule is ever in force without the exceptions that
+        precede it.
         """
         present_keys = set(map(_identify_rule, present))
         missing = [rule for rule in wanted if _identify_rule(rule) not in present_keys]
@@ -312,8 +296,8 @@ class Routes:
         """Restore our address and our routes, and return a label for each kind of fault: "address" or "routes".
 
         `present` is what the kernel has now. Each `blocked` address needs a blocking route, and a tunnel route too if
-        it is also `tunnelled`. The accepted subnets' direct routes and rules are updated as well, but they just
-        follow the host's networks, so a change to them is no fault.
+        it is also `tunnelled`. The accepted subnets' routes and rules are updated as well, but they just follow
+        the host's networks, so a change to them is no fault.
         """
         faults = set()
         if self.assigned is not None and self.assigned not in present.addresses:
@@ -325,7 +309,8 @@ class Routes:
             if was_wrong:
                 faults.add("routes")
 
-        self._follow_local_networks(present)
+        self._local = present.local
+        self._confine_subnets()
         return sorted(faults)
 
     def _repair_routes_to(self, present: OwnRoutes, address: Address, *, needs_tunnel: bool) -> bool:
@@ -349,31 +334,14 @@ class Routes:
             self.add_tunnel(address)
         return lacks_block or lacks_tunnel
 
-    def _follow_local_networks(self, present: OwnRoutes) -> None:
-        """Make the direct routes and the subnets' rules match the networks that the host is attached to now."""
-        self._local = present.local
-        wanted = list_direct_routes(self._pinned, present.local)
-        for direct, source in wanted.items():
-            if direct in present.direct:
-                continue
-            route = self._encode_direct(direct)
-            if source.version == 4:  # so that the kernel removes the route along with this address
-                route += attribute(rt.RTA_PREFSRC, source.packed)
-            with suppress(OSError):  # the link or the address may be gone, and its next change brings another attempt
-                self._add(route)
-
-        self._confine_subnets()
-        for direct in present.direct - wanted.keys():
-            self._delete(rt.DELETE_ROUTE, self._encode_direct(direct))
-
     def _confine_subnets(self) -> None:
-        """Add the subnets' tunnel routes to SUBNET_TABLE, and the rules that select it."""
+        """Add the subnets' tunnel routes, and the rules that select them."""
         # While the link has no address, the kernel would give a new connection the source address of a local network,
-        # and its packets would pass for answers. So until then, the subnets stay blocked.
+        # which no gateway would accept. So until then, the subnets stay blocked.
         try:
             if self.assigned is not None:
                 for subnet in self._pinned.accepted_subnets:
-                    self._add(self._encode_tunnel(subnet) + _IN_SUBNET_TABLE)
+                    self.add_tunnel(subnet)
         finally:
             self.place_subnet_rules(is_followed=True)
 
@@ -418,21 +386,18 @@ class Routes:
 
     def _encode_tunnel(self, to: Address | Network) -> bytes:
         if isinstance(to, Network):  # with the scope "global", the kernel doesn't look for a next hop on our link
-            return _encode_link_route(to, rt.PROTOCOL_STATIC, self._link, SUBNET_TUNNEL_METRIC, scope=_SCOPE_GLOBAL)
-        return _encode_link_route(to, rt.PROTOCOL_STATIC, self._link, TUNNEL_METRIC[to.version])
+            return _encode_link_route(to, self._link, SUBNET_TUNNEL_METRIC, scope=_SCOPE_GLOBAL) + _IN_SUBNET_TABLE
+        return _encode_link_route(to, self._link, TUNNEL_METRIC[to.version])
 
     def _encode_block(self, to: Address | Network) -> bytes:
-        metric = SUBNET_BLOCKING_METRIC if isinstance(to, Network) else _BLOCKING_METRIC[to.version]
-        route = rt.encode_route(to, protocol=rt.PROTOCOL_KERNEL, kind=rt.UNREACHABLE)
-        return route + attribute(rt.RTA_PRIORITY, u32(metric)) + self._instance_metrics
-
-    def _encode_direct(self, direct: DirectRoute) -> bytes:
-        route = _encode_link_route(direct.to, rt.PROTOCOL_KERNEL, direct.link, DIRECT_METRIC)
-        return route + attribute(rt.RTA_TABLE, u32(direct.table)) + self._instance_metrics
+        route = rt.encode_route(to, protocol=rt.PROTOCOL_KERNEL, kind=rt.UNREACHABLE) + self._instance_metrics
+        if isinstance(to, Network):
+            return route + attribute(rt.RTA_PRIORITY, u32(SUBNET_BLOCKING_METRIC)) + _IN_SUBNET_TABLE
+        return route + attribute(rt.RTA_PRIORITY, u32(_BLOCKING_METRIC[to.version]))
 
     def _encode_step(self, rule: subnet_rules.Rule, overlay_priority: int) -> bytes:
         priority = overlay_priority - subnet_rules.PRIORITY_COUNT + rule.step
-        return rule.encode() + self._rule_marks + attribute(rt.RTA_PRIORITY, u32(priority))
+        return rule.encode(overlay_priority) + self._rule_marks + attribute(rt.RTA_PRIORITY, u32(priority))
 
     def _encode_rule(self) -> bytes:
         """Return the overlay net's rule, still without a priority."""
@@ -451,9 +416,11 @@ def is_own_rule(body: bytes, interface: str) -> bool:
 
 
 def _is_overlay_rule(body: bytes) -> bool:
-    """Return whether one of wesher's rules is for an overlay net. Only those ignore all but host routes."""
+    """Return whether one of wesher's rules is for an overlay net. Only those ignore all but the host routes in a
+    network."""
     suppressed_length = unpack_int(attributes(body, rt.ROUTE.size).get(rt.FRA_SUPPRESS_PREFIXLEN, b""))
-    return suppressed_length == rt.destination(body).max_prefixlen - 1
+    network = rt.destination(body)
+    return network.num_addresses > 1 and suppressed_length == network.max_prefixlen - 1
 
 
 def _choose_rule_priority(foreign_priorities: Iterable[int]) -> int:
@@ -475,11 +442,6 @@ def _identify_rule(body: bytes) -> tuple[object, ...]:
     return destination_length, source_length, *map(rule.get, _RULE_ATTRIBUTES)
 
 
-def _copy_for_tables(to: Address | Network, route: bytes) -> list[bytes]:
-    """Return `route`, which is for the main table, and also a copy for SUBNET_TABLE if `to` is a subnet."""
-    return [route, route + _IN_SUBNET_TABLE] if isinstance(to, Network) else [route]
-
-
 def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
     """Return the sizes at which an encrypted packet still fits into the tunnel to the relay."""
     header = _IP_HEADER_BYTES[version]
@@ -488,6 +450,7 @@ def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
     return _Sizes(mtu=max(largest_packet, _MIN_MTU_BYTES[version]), mss=largest_packet - header - _TCP_HEADER_BYTES)
 
 
-def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int, scope: int = _SCOPE_LINK) -> bytes:
-    route = rt.encode_route(to, protocol=protocol, scope=scope if to.version == 4 else _SCOPE_GLOBAL, kind=rt.UNICAST)
+def _encode_link_route(to: Address | Network, link: int, metric: int, scope: int = _SCOPE_LINK) -> bytes:
+    scope = scope if to.version == 4 else _SCOPE_GLOBAL
+    route = rt.encode_route(to, protocol=rt.PROTOCOL_STATIC, scope=scope, kind=rt.UNICAST)
     return route + attribute(rt.RTA_OIF, u32(link)) + attribute(rt.RTA_PRIORITY, u32(metric))

@@ -51,11 +51,11 @@ RTA_UID, RTA_IP_PROTO, RTA_SPORT = 25, 27, 28  # of the packet, in a request for
 RTAX_MTU, RTAX_SSTHRESH, RTAX_ADVMSS = 2, 6, 8  # inside RTA_METRICS
 _NEXT_HOP: Final = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, hops, link
 
-# The other attributes of a rule, and its action FR_ACT_TO_TBL.
-FRA_IIFNAME: Final = 3
+# The other attributes of a rule, and its actions FR_ACT_TO_TBL, FR_ACT_GOTO and FR_ACT_NOP.
+FRA_IIFNAME, FRA_GOTO, FRA_FWMARK, FRA_FWMASK = 3, 4, 10, 16
 FRA_SUPPRESS_IFGROUP, FRA_SUPPRESS_PREFIXLEN = 13, 14
 FRA_UID_RANGE, FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 20, 21, 22, 23, 24
-TO_TABLE: Final = 1
+TO_TABLE, GO_TO, DO_NOTHING = 1, 2, 3
 
 MAIN_TABLE: Final = 254
 LOCAL_TABLE: Final = 255

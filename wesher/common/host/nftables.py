@@ -18,7 +18,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from enum import IntEnum, IntFlag
+from enum import Enum, IntEnum, IntFlag
 from ipaddress import IPv4Network
 from typing import Final, NamedTuple
 
@@ -42,6 +42,7 @@ _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 3, 4, 5, 7
 _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
 _SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
+_SET_DATA_TYPE, _SET_DATA_LEN = 6, 7
 _SET_ELEM_LIST_SET, _SET_ELEM_LIST_ELEMENTS = 2, 3
 _SET_ELEM_KEY, _SET_ELEM_FLAGS, _SET_ELEM_EXPR = 1, 3, 7
 
@@ -54,18 +55,21 @@ _BITWISE_SREG, _BITWISE_DREG, _BITWISE_LEN, _BITWISE_MASK, _BITWISE_XOR = 1, 2, 
 _CMP_SREG, _CMP_OP, _CMP_DATA = 1, 2, 3
 _COUNTER_PACKETS = 2
 _CT_DREG, _CT_KEY, _CT_DIRECTION, _CT_SREG = 1, 2, 3, 4
-_DYNSET_SET_NAME, _DYNSET_OP, _DYNSET_SREG_KEY, _DYNSET_EXPR = 1, 3, 4, 7
+_DYNSET_SET_NAME, _DYNSET_OP, _DYNSET_SREG_KEY, _DYNSET_SREG_DATA, _DYNSET_EXPR = 1, 3, 4, 5, 7
 _FIB_DREG, _FIB_RESULT, _FIB_FLAGS = 1, 2, 3
 _IMMEDIATE_DREG, _IMMEDIATE_DATA = 1, 2
 _LIMIT_RATE, _LIMIT_UNIT, _LIMIT_BURST = 1, 2, 3
-_LOOKUP_SET, _LOOKUP_SREG = 1, 2
+_LOOKUP_SET, _LOOKUP_SREG, _LOOKUP_DREG = 1, 2, 3
 _META_DREG, _META_KEY, _META_SREG = 1, 2, 3
 _PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
+_PAYLOAD_SREG, _PAYLOAD_CSUM_TYPE, _PAYLOAD_CSUM_OFFSET, _PAYLOAD_CSUM_FLAGS = 5, 6, 7, 8
+_SOCKET_KEY, _SOCKET_DREG = 1, 2
 
 # Their values
 _REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps the first four 32-bit registers
+_REG_4 = 4  # the last 16 bytes
 _DROP, _ACCEPT, _JUMP, _GOTO, _RETURN = 0, 1, -3, -4, -5
-_SET_INTERVAL, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x10, 0x20
+_SET_INTERVAL, _SET_MAP, _SET_HAS_TIMEOUT, _SET_EVAL = 0x4, 0x8, 0x10, 0x20
 _SET_ELEM_INTERVAL_END = 1
 _DYNSET_OP_ADD, _DYNSET_OP_UPDATE = 0, 1
 _META_PROTOCOL, _META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 1, 3, 6, 7, 10
@@ -75,8 +79,11 @@ _CT_KEY_STATE, _CT_KEY_DIRECTION, _CT_KEY_STATUS, _CT_KEY_LABELS = 0, 1, 2, 13
 _CT_KEY_SRC_IP, _CT_KEY_SRC_IP6 = 19, 21
 _FIB_RESULT_OIF, _FIB_RESULT_OIFNAME, _FIB_RESULT_ADDRTYPE = 1, 2, 3
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
+_PAYLOAD_CSUM_INET, _PAYLOAD_L4CSUM_PSEUDOHDR = 1, 1
+_SOCKET_WILDCARD = 2
 
 _RTN_UNICAST, _RTN_LOCAL = 1, 2  # <linux/rtnetlink.h>
+_IPV4_CHECKSUM_OFFSET: Final = 10
 _TCP_SYN, _TCP_ACK = 2, 16
 _IFNAMSIZ: Final = 16
 _ETHERTYPES: Final = {4: 0x0800, 6: 0x86DD}
@@ -154,6 +161,27 @@ class RouteKey(IntFlag):
     INPUT_INTERFACE = 8
 
 
+class KeyPart(Enum):
+    """A field of a packet, as a part of a set's key."""
+
+    SOURCE = 1
+    DESTINATION = -1
+    SOURCE_PORT = 2
+    DESTINATION_PORT = -2
+    PROTOCOL = 0
+
+    @property
+    def opposite(self) -> KeyPart:
+        """The field that has the same value in a reply."""
+        return KeyPart(-self.value)
+
+    def describe(self, net: Network) -> tuple[int, int]:
+        """Return its type, and the number of 32-bit registers that it takes for the IP version of `net`."""
+        if self in (KeyPart.SOURCE, KeyPart.DESTINATION):
+            return _ADDRESS_TYPES[net.version], net.max_prefixlen // 32
+        return (_PROTOCOL_TYPE if self is KeyPart.PROTOCOL else _PORT_TYPE), 1
+
+
 class Chain(NamedTuple):
     """A chain and its rules, for `add_chain` and `add_rule`."""
 
@@ -188,7 +216,7 @@ def _read_names(table: str, family: Family, kind: int, name_attribute: int) -> s
 
 
 def read_chains(table: str, family: Family = Family.INET) -> list[Chain]:
-    """Return a table's chains with their rules, from which `replace_table` can make a copy of it unless it has sets.
+    """Return a table's chains with their rules, from which `replace_table` can make a copy of it with `copy_sets`.
     Return none if it doesn't exist. Raises OSError if the kernel refuses."""
     request = _set_family(encode_table(table), family)
     with open_netfilter() as netfilter:
@@ -208,6 +236,21 @@ def read_chains(table: str, family: Family = Family.INET) -> list[Chain]:
             )
         chains.append(chain)
     return chains
+
+
+def copy_sets(table: str, new_table: str) -> list[Change]:
+    """Return the changes that give `new_table` an empty copy of each set that the rules of `table` fill. Raises
+    OSError."""
+    with open_netfilter() as netfilter:
+        listed = _dump(netfilter, _GETSET, encode_table(table), table)
+
+    copied = (_SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_DATA_TYPE, _SET_DATA_LEN, _SET_TIMEOUT)
+    changes = []
+    for fields in listed:
+        if int.from_bytes(fields.get(_SET_FLAGS, b"")) & _SET_EVAL:
+            definition = b"".join(attribute(kind, fields[kind]) for kind in copied if kind in fields)
+            changes.append(_add_set(new_table, _decode_text(fields[_SET_NAME]), definition, _UNUSED_SET_ID))
+    return changes
 
 
 def read_elements(table: str, name: str) -> dict[bytes, int]:
@@ -266,6 +309,21 @@ def has_table_flags(flags: TableFlag) -> bool:
         if error.errno in (errno.EOPNOTSUPP, errno.EINVAL):
             return False
         raise
+    return True
+
+
+def can_load(chain: Chain, nft_version: tuple[int, ...] = ()) -> bool:
+    """Return whether the kernel takes this chain, by trying it, and whether any nft is at least of the version that can
+    save it. Raises OSError if there is no netfilter socket."""
+    if nft_version and (_read_program_version() or nft_version) < nft_version:
+        return False
+
+    table = f"wesher-probe-{os.getpid()}"
+    with open_netfilter() as netfilter:
+        try:
+            commit(netfilter, [*replace_table(table, TableFlag(0), [chain]), delete_table(table)])
+        except OSError:
+            return False
     return True
 
 
@@ -433,6 +491,25 @@ def add_flow_set(table: str, name: str, net: Network, *, has_port: bool) -> Chan
     return _add_dynamic_set(table, name, key_type, key_bytes)
 
 
+def add_tracking_set(
+    table: str, name: str, net: Network, key: Sequence[KeyPart], timeout_ms: int, *, is_map: bool = False
+) -> Change:
+    """Like `add_pair_set`, for what `load_key` loads. With `is_map`, each element has an address as its value."""
+    key_type = key_words = 0
+    for part in key:
+        part_type, words = part.describe(net)
+        key_type = key_type << _TYPE_BITS | part_type
+        key_words += words
+
+    flags = _SET_HAS_TIMEOUT | _SET_EVAL
+    fields = _number(_SET_KEY_TYPE, key_type) + _number(_SET_KEY_LEN, 4 * key_words)
+    if is_map:
+        flags |= _SET_MAP
+        fields += _number(_SET_DATA_TYPE, _ADDRESS_TYPES[net.version]) + _number(_SET_DATA_LEN, net.max_prefixlen // 8)
+    fields += _number(_SET_FLAGS, flags) + attribute(_SET_TIMEOUT, timeout_ms.to_bytes(8))
+    return _add_set(table, name, fields, _UNUSED_SET_ID)
+
+
 def _add_dynamic_set(table: str, name: str, key_type: int, key_bytes: int) -> Change:
     fields = _number(_SET_KEY_TYPE, key_type) + _number(_SET_KEY_LEN, key_bytes) + _number(_SET_FLAGS, _SET_EVAL)
     return _add_set(table, name, fields, _UNUSED_SET_ID)
@@ -511,6 +588,11 @@ def match_user(uid: int) -> bytes:
     return _match_meta(_META_SKUID, struct.pack("=I", uid))
 
 
+def match_wildcard_socket() -> bytes:
+    """socket wildcard 1"""
+    return _expression("socket", _number(_SOCKET_KEY, _SOCKET_WILDCARD), _number(_SOCKET_DREG, _REG_1)) + compare(b"\1")
+
+
 def match_mark(bits: int) -> bytes:
     """meta mark & BITS == BITS"""
     packed = struct.pack("=I", bits)
@@ -584,12 +666,6 @@ def match_ports(protocol: int, first: int, last: int) -> bytes:
     at_least_first = match_field(DESTINATION_PORT, first, Comparison.AT_LEAST)
     at_most_last = compare(last.to_bytes(2), Comparison.AT_MOST)  # the port is still in the register
     return match_protocol(protocol) + at_least_first + at_most_last
-
-
-def match_connection_request() -> bytes:
-    """tcp flags & (syn | ack) == syn"""
-    flags = _load(_TRANSPORT_HEADER, TCP_FLAGS) + _mask(bytes([_TCP_SYN | _TCP_ACK]))
-    return match_protocol(socket.IPPROTO_TCP) + flags + compare(bytes([_TCP_SYN]))
 
 
 def match_other_tcp_flags(mask: int, flags: int) -> bytes:
@@ -669,6 +745,31 @@ def load_flow(net: Network, *, has_port: bool) -> bytes:
     return flow
 
 
+def load_key(net: Network, key: Iterable[KeyPart]) -> bytes:
+    """ip saddr . th dport, or any other parts"""
+    loads = b""
+    register = _REG32_00
+    for part in key:
+        loads += _load_part(net, part, register)
+        _, words = part.describe(net)
+        register += words
+    return loads
+
+
+def _load_part(net: Network, part: KeyPart, register: int) -> bytes:
+    match part:
+        case KeyPart.SOURCE:
+            return _load(_NETWORK_HEADER, _SOURCE[net.version], register)
+        case KeyPart.DESTINATION:
+            return _load(_NETWORK_HEADER, _DESTINATION[net.version], register)
+        case KeyPart.SOURCE_PORT:
+            return _load(_TRANSPORT_HEADER, SOURCE_PORT, register)
+        case KeyPart.DESTINATION_PORT:
+            return _load(_TRANSPORT_HEADER, DESTINATION_PORT, register)
+        case KeyPart.PROTOCOL:
+            return _load_meta(_META_L4PROTO, register)
+
+
 def load_tracked_source(net: Network, direction: Direction, *, is_second: bool = False) -> bytes:
     """ct DIRECTION ip saddr"""
     register = _number(_CT_DREG, _choose_register(net, is_second=is_second))
@@ -693,6 +794,29 @@ def update_set(name: str) -> bytes:
     """update @NAME { what was loaded }"""
     operands = _number(_DYNSET_OP, _DYNSET_OP_UPDATE), _number(_DYNSET_SREG_KEY, _REG_1)
     return _expression("dynset", encode_text(_DYNSET_SET_NAME, name), *operands)
+
+
+def update_address_map(name: str, net: Network, value: KeyPart) -> bytes:
+    """update @NAME { what was loaded : ip daddr }, or the other address as the `value`"""
+    registers = _number(_DYNSET_SREG_KEY, _REG_1), _number(_DYNSET_SREG_DATA, _REG_4)
+    operands = encode_text(_DYNSET_SET_NAME, name), _number(_DYNSET_OP, _DYNSET_OP_UPDATE)
+    return _load_part(net, value, _REG_4) + _expression("dynset", *operands, *registers)
+
+
+def set_source_from_map(name: str, net: Network) -> bytes:
+    """ip saddr set what was loaded map @NAME, which also corrects the checksums"""
+    registers = _number(_LOOKUP_SREG, _REG_1), _number(_LOOKUP_DREG, _REG_1)
+    look_up_address = _expression("lookup", encode_text(_LOOKUP_SET, name), *registers)
+
+    offset, length = _SOURCE[net.version]
+    fields = [_number(_PAYLOAD_BASE, _NETWORK_HEADER), _number(_PAYLOAD_OFFSET, offset), _number(_PAYLOAD_LEN, length)]
+    fields += [_number(_PAYLOAD_SREG, _REG_1), _number(_PAYLOAD_CSUM_FLAGS, _PAYLOAD_L4CSUM_PSEUDOHDR)]
+    if net.version == 4:
+        fields += [
+            _number(_PAYLOAD_CSUM_TYPE, _PAYLOAD_CSUM_INET),
+            _number(_PAYLOAD_CSUM_OFFSET, _IPV4_CHECKSUM_OFFSET),
+        ]
+    return look_up_address + _expression("payload", *fields)
 
 
 def add_to_set(name: str, state: bytes = b"") -> bytes:

@@ -24,9 +24,7 @@ A bridge may lead to containers, to the LAN, or to both, and its name doesn't te
 marks each packet according to the port on which it came in. One that it hasn't recognised, such as the content of an
 IPsec packet, has no mark and is a stranger's.
 
-The guard also drops a new TCP connection to an accepted subnet that is about to leave outside the tunnels. The routing
-rules (privhelper/subnet_rules.py) let answers onto a local network with the same addresses, and can't tell them from
-the packets of a program that binds to its address there, or to a low port.
+The same tables have the chains of answers.py, which keep what this host sends to an accepted subnet in the tunnels.
 """
 
 from __future__ import annotations
@@ -44,9 +42,9 @@ from privhelper.options import Pinned
 from privhelper.rtnetlink import read_addresses, read_links
 from privhelper.rules import own_address
 from wesher.common.config.guests import GuestAddress, select_guest_nets
-from wesher.common.config.options import DNS_PORT
 from wesher.common.host import nftables as nft
 from wesher.common.host.nftables import Chain, Comparison, Direction, Hook, RouteKey, State
+from wesher.launcher.firewall import answers
 from wesher.launcher.wireguard.trusted_links import (
     OUTSIDE_PORT_PREFIXES,
     TRUSTED_GROUP,
@@ -58,10 +56,6 @@ from wesher.launcher.wireguard.trusted_links import (
 _BRIDGE_PRIORITY: Final = -300  # before br_netfilter shows a bridged packet to the other chains
 _SOURCE_PRIORITY: Final = -450  # before a packet can leave a fragment behind, or change a tracked connection
 _DESTINATION_PRIORITY: Final = -162  # after connection tracking, and before other firewalls set marks or translate
-_LEAK_PRIORITY: Final = 0  # any will do, because no NAT at this hook changes the destination
-
-_INNER_KINDS: Final = ("bridge", "wireguard", "tun")
-"""The links that may rightly have a part of an accepted subnet: those of containers, guests and other meshes."""
 
 _FROM_INSIDE_MARK: Final = 1 << 24
 """The packet came in on the bridge port of a container or virtual machine."""
@@ -81,7 +75,6 @@ _FROM_TUNNEL: Final = "from_tunnel "
 _TO_MESH: Final = "to_mesh "
 _FROM_OUTSIDE: Final = "from_outside "
 _CHECK_PORT: Final = "check_port "
-_CHECK_LEAK: Final = "check_leak "
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,10 +129,7 @@ def list_chains(guard: Guard, own_addresses: Sequence[Network], *, has_bridge_ta
         unmark = nft.match_without_mark(_PASSING_MARK) + nft.change_mark(_ORIGIN_MARKS, is_set=False)
         rules = [_match_bridge_mark(origin) + unmark for origin in (_FROM_INSIDE_MARK, _FROM_OUTSIDE_MARK)]
         chains.append(Chain("guard_marks", rules, Hook.PREROUTING, _DESTINATION_PRIORITY + 1))
-    if has_bridge_table and guard.pinned.accept_routes:  # a kernel that refuses that table may not know a link's kind
-        go_to_check = nft.match_connection_request() + nft.go_to(_CHECK_LEAK)
-        chains.append(Chain(_CHECK_LEAK, list(_list_leak_rules(guard))))
-        chains.append(Chain("guard_subnets", [go_to_check], Hook.POSTROUTING, _LEAK_PRIORITY))
+    chains += answers.list_chains(answers.Answers(guard.pinned, guard.routes, own_addresses, guard.agent_uid))
     return nft.add_twins(chains)
 
 
@@ -230,22 +220,6 @@ def _list_outside_rules(guard: Guard, own_addresses: Sequence[Network], *, has_b
     if has_bridge_table:
         yield _match_bridge_mark(_PASSING_MARK) + nft.accept()
     yield nft.match_route_through(RouteKey.DESTINATION, guard.pinned.interface) + nft.count_and_drop()
-
-
-def _list_leak_rules(guard: Guard) -> Iterator[bytes]:
-    """Yield the rules that drop a TCP connection request for an accepted subnet, unless it may leave on this link."""
-    for interface in (guard.pinned.interface, "lo"):
-        yield nft.match_output(interface) + nft.accept()
-    for kind in _INNER_KINDS:
-        yield nft.match_output_kind(kind) + nft.accept()
-    yield nft.match_field(nft.DESTINATION_PORT, DNS_PORT) + nft.accept()
-    if guard.agent_uid is not None:
-        yield nft.match_user(guard.agent_uid) + nft.accept()
-
-    for part in guard.pinned.inside_parts:
-        yield nft.match_destination(part) + nft.accept()
-    for subnet in guard.pinned.accepted_subnets:
-        yield nft.match_destination(subnet) + nft.count_and_drop()
 
 
 def _match_bridge_mark(bit: int) -> bytes:

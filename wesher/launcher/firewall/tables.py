@@ -38,8 +38,8 @@ from wesher.common.host.syscalls import make_memfd
 from wesher.common.host.users import Credentials
 from wesher.common.output import messages
 from wesher.common.wording.faults import Fault
+from wesher.launcher.firewall import answers, keeper
 from wesher.launcher.firewall import guard as guard_rules
-from wesher.launcher.firewall import keeper
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.names import RESTORED_CHAIN, name_lasting_table, name_owned_table
 from wesher.launcher.firewall.removal import delete_copy
@@ -122,7 +122,9 @@ def restore_lasting_copy(interface: str, owned_table: str) -> bool:
     if not nft.has_table(owned_table) or nft.has_table(table):
         return False
 
-    changes = list(nft.replace_table(table, TableFlag(0), nft.read_chains(owned_table)))
+    changes = list(
+        nft.replace_table(table, TableFlag(0), nft.read_chains(owned_table), nft.copy_sets(owned_table, table))
+    )
     bridge_chains = nft.read_chains(owned_table, nft.Family.BRIDGE)
     if bridge_chains:
         changes += nft.move_to_family(nft.Family.BRIDGE, nft.replace_table(table, TableFlag(0), bridge_chains))
@@ -149,11 +151,11 @@ def _list_changes(
     """Yield the changes that create or replace one copy: a table in the family `inet`, and its namesake in `bridge`."""
     own_addresses = guard_rules.list_own_addresses(guard.pinned)
     chains = guard_rules.list_chains(guard, own_addresses, has_bridge_table=has_bridge_table)
-    if egress is None:
-        yield from nft.replace_table(table, flags, chains)
-    else:
+    sets = list(answers.add_sets(guard.pinned, table))
+    if egress is not None:
         chains += egress_rules.list_chains(egress)
-        yield from nft.replace_table(table, flags, chains, egress_rules.add_sets(table))
+        sets += egress_rules.add_sets(table)
+    yield from nft.replace_table(table, flags, chains, sets)
 
     if has_bridge_table:
         bridge_chains = guard_rules.list_bridge_chains(guard, own_addresses)

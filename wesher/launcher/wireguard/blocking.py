@@ -100,6 +100,12 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
         if find_link(routing, pinned.interface) is None:  # or else its helper has placed rules that fit the host
             routes.place_subnet_rules(is_followed=False)
 
+    if pinned.accept_routes:
+        from wesher.launcher.firewall.answers import load_at_boot  # noqa: PLC0415 - most boots don't need it
+
+        with suppress(OSError):  # the routing rules are safe by themselves, and the helper's start reports the reason
+            load_at_boot(pinned)
+
 
 def find_former_interface(key_dir: str, interface: str) -> str | None:
     """Return the name that `interface` had before a rename, or None if there is no sign of one.

@@ -63,8 +63,7 @@ def find_overlaps(subnets: SubnetSettings) -> list[Diagnosis]:
         wesher_links = {link.index for link in host.links if link.alias == ALIAS}
         local = find_local_networks(host, [subnet], wesher_links)
 
-        attached = {attachment.address for attachment in local.attachments}
-        networks = [address.network for address in host.addresses if address.local in attached]
+        networks = [address.network for address in local.attachments]
         for route in host.routes:
             is_foreign = route.table == MAIN_TABLE and not route.instance and not route.links & wesher_links
             if is_foreign and route.kind == UNICAST and route.destination.prefixlen >= subnet.prefixlen:

@@ -15,7 +15,6 @@ from typing import Final
 
 from privhelper import rtnetlink
 from privhelper.addressing import Address
-from privhelper.host_networks import DIRECT_TABLE
 from privhelper.netlink import CREATE, attribute, attributes
 from privhelper.subnet_rules import Rule
 from wesher.common.config.options import DISCARD_PORT
@@ -28,9 +27,9 @@ _NOT_FOREIGN: Final = attribute(rtnetlink.FRA_PROTOCOL, bytes([rtnetlink.PROTOCO
 def exempt_probes(client: Address) -> None:
     """Route the probes for `client` to its own network. Raises OSError."""
     with closing(open_rtnetlink()) as routing:
-        for table in (rtnetlink.MAIN_TABLE, DIRECT_TABLE):  # without a priority, each goes before all others
-            rule = Rule(rtnetlink.as_network(client), table, protocol=socket.IPPROTO_UDP, destination_ports=_DISCARD)
-            routing.change(rtnetlink.NEW_RULE, rule.encode() + _NOT_FOREIGN, CREATE)
+        to = rtnetlink.as_network(client)
+        rule = Rule(to, rtnetlink.MAIN_TABLE, protocol=socket.IPPROTO_UDP, destination_ports=_DISCARD)
+        routing.change(rtnetlink.NEW_RULE, rule.encode() + _NOT_FOREIGN, CREATE)  # without a priority, it comes first
 
 
 def remove_probe_exemptions() -> None:

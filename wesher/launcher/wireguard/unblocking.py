@@ -15,7 +15,7 @@ from typing import Final
 
 from privhelper import routes, rtnetlink
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, DIRECT_METRIC, instance_number, unpack_instance
+from privhelper.host_networks import ALIAS, SUBNET_METRIC, SUBNET_TABLE, instance_number, unpack_instance
 from privhelper.hosts import make_banner
 from privhelper.netlink import Netlink, attribute, attributes, u32, unpack_int
 from privhelper.options import Pinned
@@ -132,9 +132,10 @@ def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
 
 
 def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
-    """Unblock the addresses and subnets of the instance with `interface`, and remove its direct routes and routing
-    rules. The overlay net and the accepted subnets of `kept` are left alone. Raises OSError."""
-    _delete(routing, rtnetlink.DELETE_ROUTE, _read_direct_routes(routing, interface, kept))
+    """Unblock the addresses and subnets of the instance with `interface`, and remove its routing rules. The overlay
+    net and the accepted subnets of `kept` are left alone. Raises OSError."""
+    if kept is None:  # otherwise `remove_former_subnets` does this
+        _delete(routing, rtnetlink.DELETE_ROUTE, _read_misplaced_routes(routing, interface))
     _delete(routing, rtnetlink.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
     _delete(routing, rtnetlink.DELETE_RULE, _read_own_rules(routing, interface, kept))
 
@@ -143,19 +144,18 @@ def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
     """Remove the routes through the link with the index `link` to subnets that are no longer accepted. The previous
     helper may have left them along with its link. Raises OSError.
 
-    If it has given an accepted subnet's route the scope "link", replace that, or it could attract a next hop.
+    If that helper was of release 1.0.0, it has also put the accepted subnets into other tables than SUBNET_TABLE.
+    Those routes go too, once no rule depends on them.
     """
 
     def select_stale(body: bytes) -> bytes | None:
         subnet = _get_tunnelled_subnet(body, link)
-        *_, scope, _, _ = rtnetlink.ROUTE.unpack_from(body)
-        if subnet is None or (subnet in pinned.accepted_subnets and not scope):
-            return None
-        return body
+        is_current = subnet in pinned.accepted_subnets and _is_in_subnet_table(body)
+        return None if subnet is None or is_current else body
 
-    stale_routes = rtnetlink.read_routes(routing, select_stale)
-    for subnet in set(map(rtnetlink.destination, stale_routes)).intersection(pinned.accepted_subnets):
-        routes.Routes(routing, pinned, link).add_tunnel(subnet)
+    stale_routes = rtnetlink.read_routes(routing, select_stale) + _read_misplaced_routes(routing, pinned.interface)
+    if not all(map(_is_in_subnet_table, stale_routes)):
+        routes.Routes(routing, pinned, link).place_subnet_rules(is_followed=False)
     _delete(routing, rtnetlink.DELETE_ROUTE, stale_routes)
 
 
@@ -202,21 +202,24 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
     return rtnetlink.read_routes(routing, select_stale)
 
 
-def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    """Return the netlink messages of the direct routes of `interface`, except those to the subnets that `kept` accepts.
-    A direct route takes an accepted subnet's packets to a local link instead of a tunnel."""
-    metric = attribute(rtnetlink.RTA_PRIORITY, u32(DIRECT_METRIC))
+def _read_misplaced_routes(routing: Netlink, interface: str) -> list[bytes]:
+    """Return the netlink messages of the routes to subnets that are marked as those of `interface`, and lie outside
+    SUBNET_TABLE."""
+    metrics = [
+        attribute(rtnetlink.RTA_PRIORITY, u32(metric)) for metric in (SUBNET_METRIC, routes.SUBNET_BLOCKING_METRIC)
+    ]
 
-    def select_stale(body: bytes) -> bytes | None:
-        if metric not in body:  # not parsed: a router has a million routes
+    def select_misplaced(body: bytes) -> bytes | None:
+        if not any(metric in body for metric in metrics):  # not parsed: a router has a million routes
             return None
         is_ours = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
-        if not is_ours:
-            return None
-        is_kept = kept is not None and _overlaps_subnets(body, kept)
-        return None if is_kept else body
+        return body if is_ours and not _is_in_subnet_table(body) else None
 
-    return rtnetlink.read_routes(routing, select_stale)
+    return rtnetlink.read_routes(routing, select_misplaced)
+
+
+def _is_in_subnet_table(body: bytes) -> bool:
+    return unpack_int(attributes(body, rtnetlink.ROUTE.size)[rtnetlink.RTA_TABLE]) == SUBNET_TABLE
 
 
 def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
@@ -235,7 +238,7 @@ def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> li
 
 
 def _overlaps_subnets(body: bytes, pinned: Pinned) -> bool:
-    """Return whether a route or a rule concerns an accepted subnet. The helper itself removes those that are
+    """Return whether a rule concerns an accepted subnet. The helper itself removes those that are
     stale, after it has added the replacement."""
     return any(rtnetlink.destination(body).overlaps(subnet) for subnet in pinned.accepted_subnets)
 
