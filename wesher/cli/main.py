@@ -71,6 +71,7 @@ _SECTIONS: Final = {
         "events": _Entry("troubleshooting.events", "Follow what happens in the mesh."),
         "connections": _Entry("troubleshooting.connections", "Show who has connected to this node, or was refused."),
         "whois": _Entry("troubleshooting.connections", "Name the node or guest that has an address."),
+        "use-local": _Entry("troubleshooting.use_local", "Reach a local network that an accepted subnet hides."),
         "check": _Entry("troubleshooting.check", "Check whether the daemon can start on this host."),
     },
     "Remove a node": {

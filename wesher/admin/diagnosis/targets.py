@@ -2,7 +2,7 @@
 
 A node gets the steps of its tunnel (steps.py), followed by "connection" if a port is given. A host in a subnet gets:
 
-    subnet        this node accepts the subnet route, or is a gateway for it
+    subnet        this node accepts the subnet route, or is a gateway for it, and it hides no local host
     gateway       some node advertises the subnet
     tunnel        the tunnel to that gateway works
     health check  the gateway's health check passes
@@ -39,7 +39,7 @@ from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.sandbox.egress import is_confined
-from wesher.launcher.wireguard.overlaps import find_users_route, is_direct_allowed
+from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps, find_users_route, is_direct_allowed
 
 _ANSWER_TIMEOUT_S: Final = 3.0
 
@@ -179,7 +179,8 @@ def examine_subnet_host(
         if target.ip in accepted.subnet:
             if steps := _examine_direct_route(status, accepted, target.ip):
                 return steps | {"connection": _examine_neighbour(target)}
-            return _examine_accepted_subnet(examiner, status, members, accepted, target)
+            steps = _examine_accepted_subnet(examiner, status, members, accepted, target)
+            return _name_overlap(steps, str(status.node.interface), target.ip)
     for member in members:
         for advertised in member.subnets:
             if target.ip in advertised:
@@ -329,6 +330,17 @@ def _examine_accepted_subnet(
     else:
         steps["connection"] = _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))
     return steps
+
+
+def _name_overlap(steps: dict[str, Finding], interface: str, address: Address) -> dict[str, Finding]:
+    """Return the `steps` to `address`, which lead through the tunnel. If a local network has that address too, the user
+    may well mean the host there, so that comes before any fault of the gateway or the server."""
+    overlaps = find_overlaps(SubnetSettings.of_helper(interface), address)
+    if not overlaps or ("route" in steps and steps["route"].fault is not None):
+        return steps
+    if find_cause(steps) is None:
+        return steps | {"subnet": ok(str(overlaps[0]))}
+    return steps | {"subnet": broken(overlaps[0])}
 
 
 def examine_gateway(

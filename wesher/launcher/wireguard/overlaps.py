@@ -20,6 +20,7 @@ from wesher.common.host.addresses import is_of_this_host
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.launcher.wireguard.link import find_route_interface, open_rtnetlink
+from wesher.launcher.wireguard.local_use import list_parts_in_use
 
 _NOBODY: Final = 65534
 
@@ -54,27 +55,40 @@ class SubnetSettings(NamedTuple):
         return cls.from_settings(Settings(variables))
 
 
-def find_overlaps(subnets: SubnetSettings) -> list[Diagnosis]:
-    """Return a warning for each accepted subnet that takes precedence over one of this host's networks or routes.
-    Raises OSError."""
+def find_overlaps(subnets: SubnetSettings, address: Address | None = None) -> list[Diagnosis]:
+    """Return a warning for each accepted subnet that takes precedence over one of this host's networks or routes, or
+    only for those that take this `address` from one. Raises OSError."""
     warnings = []
     for subnet in subnets.accepted:
         host = _read_host(subnet)
         wesher_links = {link.index for link in host.links if link.alias == ALIAS}
         local = find_local_networks(host, [subnet], wesher_links)
 
-        networks = [address.network for address in local.attachments]
+        networks = [attachment.network for attachment in local.attachments]
+        routers = []
         for route in host.routes:
             is_foreign = route.table == MAIN_TABLE and not route.instance and not route.links & wesher_links
-            if is_foreign and route.kind == UNICAST and route.destination.prefixlen >= subnet.prefixlen:
-                networks.append(route.destination)
+            if is_foreign and route.kind == UNICAST:
+                routers += route.gateways
+                if route.destination.prefixlen >= subnet.prefixlen:
+                    networks.append(route.destination)
 
         for network in networks:
             common = intersect([subnet], [network])
-            if common and not _contains([*subnets.inside, *local.internal], common[0]):
-                warnings.append(Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network))
-                break
+            if not common or _contains([*subnets.inside, *local.internal, *list_parts_in_use()], common[0]):
+                continue
+            if address is not None and address not in common[0]:
+                continue
+            # A login page is usually on the router, and one address gives less away than all.
+            wanted = address or next((router for router in routers if router in common[0]), common[0])
+            warnings.append(Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network, local_address=wanted))
+            break
     return warnings
+
+
+def find_overlaps_of(interface: str) -> list[Diagnosis]:
+    """Return the warnings of `find_overlaps` for the running helper of `interface`. Raises OSError."""
+    return find_overlaps(SubnetSettings.of_helper(interface))
 
 
 def find_diverted_subnets(interface: str) -> list[Diagnosis]:
@@ -115,9 +129,10 @@ def find_diverted_own_addresses(interface: str) -> list[Diagnosis]:
 
 def is_direct_allowed(interface: str, address: Address) -> bool:
     """Return whether the helper of `interface` lets this host reach `address`, in an accepted subnet, without a tunnel:
-    the host is inside that subnet, or the address is its own or one of its containers'. Raises OSError."""
+    the host is inside that subnet, root has asked for the local network, or the address is the host's own or one of its
+    containers'. Raises OSError."""
     subnets = SubnetSettings.of_helper(interface)
-    if covers(subnets.inside, address) or is_of_this_host(address):
+    if covers([*subnets.inside, *list_parts_in_use()], address) or is_of_this_host(address):
         return True
     local = find_local_networks(_read_host(as_network(address)), subnets.accepted, wesher_links=set())
     return covers(local.internal, address)
