@@ -9,12 +9,8 @@ from typing import Final
 import click
 
 from privhelper.addressing import Network
-from privhelper.sandbox import NET_ADMIN
+from wesher.admin.settings.local_network import describe_local_use, end_local_use, use_local_network
 from wesher.cli.terminal import show
-from wesher.common.host.users import has_capability
-from wesher.common.output.messages import CommandError
-from wesher.common.wording.advice import adapt_commands
-from wesher.launcher.wireguard.local_use import begin_use, end_use, list_parts_in_use
 
 _DEFAULT_MINUTES: Final = 180
 _MAX_MINUTES: Final = 720
@@ -42,24 +38,14 @@ def use_local(addresses: Sequence[str], minutes: int, *, off: bool) -> None:
     """
     if off and addresses:
         raise click.UsageError("--off takes no address, because it ends the use of all")
-    parts = list(dict.fromkeys(map(_parse_part, addresses)))
-    if not parts and not off:
-        show("\n".join(map(str, list_parts_in_use())) or "no local address is in use")
-        return
 
-    if not has_capability(NET_ADMIN):
-        raise CommandError("this needs root; use sudo")
     if off:
-        show("\n".join(f"{part} goes through the tunnel again" for part in end_use()) or "no local address is in use")
-        return
-
-    for part, interface in zip(parts, begin_use(parts, minutes * 60), strict=True):
-        show(f"{part} now goes to the local network on {interface}, unencrypted")
-    show(
-        adapt_commands(
-            f"this ends with the network, or after {minutes} min; to end it now, run: sudo wesher use-local --off"
-        )
-    )
+        lines = end_local_use()
+    elif addresses:
+        lines = use_local_network(list(dict.fromkeys(map(_parse_part, addresses))), minutes)
+    else:
+        lines = describe_local_use()
+    show("\n".join(lines))
 
 
 def _parse_part(text: str) -> Network:

@@ -86,11 +86,6 @@ def find_overlaps(subnets: SubnetSettings, address: Address | None = None) -> li
     return warnings
 
 
-def find_overlaps_of(interface: str) -> list[Diagnosis]:
-    """Return the warnings of `find_overlaps` for the running helper of `interface`. Raises OSError."""
-    return find_overlaps(SubnetSettings.of_helper(interface))
-
-
 def find_diverted_subnets(interface: str) -> list[Diagnosis]:
     """Return a fault for each accepted subnet whose packets the kernel sends past the tunnels, as it does if another
     program's rule stays ahead of ours. This tries a few addresses of each. Raises OSError."""
