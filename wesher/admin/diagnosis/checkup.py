@@ -10,6 +10,7 @@ from typing import NamedTuple
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import TunnelExaminer
+from wesher.admin.diagnosis.hidden_networks import review_overlaps
 from wesher.admin.diagnosis.host.boot import find_blocking_failure
 from wesher.admin.diagnosis.host.conntrack import find_full_table
 from wesher.admin.diagnosis.host.disks import find_read_only_disk
@@ -84,6 +85,10 @@ def check_health(daemon: Daemon) -> Checkup:
     if closed_ports and not any(closed_ports.cause in text for text in problems):
         problems = [str(closed_ports), *(text for text in problems if not text.endswith(closed_ports.remedy))]
 
+    update_setup(service=find_helper_service(daemon.interface))  # for the fixes
+    overlaps = review_overlaps(status, blamed={name for names in examiner.subjects.values() for name in names})
+    problems = [*overlaps.causes, *problems]
+
     host = inspect_host()
     settings = daemon.settings.recall_all()
     has_owner = status.node.approved is not None  # with an owner, it is True or False
@@ -94,6 +99,7 @@ def check_health(daemon: Daemon) -> Checkup:
     problems += firewall_problems
     warnings = [finding.text for finding in firewall_findings if finding.severity is Severity.WARNING]
     warnings += host.unforwarded_guests
+    warnings += overlaps.others
 
     # A "hidden" node accepts no connections from outside. If the cause isn't its own firewall, check that the cluster
     # port is open inside the tunnels, through which such a node gossips.
@@ -112,7 +118,6 @@ def check_health(daemon: Daemon) -> Checkup:
     # This problem is reported here, not by the agent. A mesh needs `--unsigned all` while it is getting its owner. If
     # the agent reported that, `wesher set` would see a new problem after making the change, and would undo it.
     if daemon.settings.find("unsigned") == "all":
-        update_setup(service=find_helper_service(daemon.interface))
         problems.append(str(Fault.ACCEPTS_UNSIGNED()))
 
     problems += host.problems

@@ -13,6 +13,7 @@ from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
 from wesher.admin.diagnosis.guests import examine_guest
+from wesher.admin.diagnosis.hidden_networks import review_overlaps
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
 from wesher.admin.diagnosis.outsiders import find_barriers
 from wesher.admin.diagnosis.steps import find_cause
@@ -93,6 +94,8 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
         notes += _describe_held_name(daemon, status, far)
     if other is None and guest is None and not _is_peer(far, status):
         notes += [f"Note: {barrier}" for barrier in find_barriers(daemon, status, node)]
+    if cause is not None and other is None and _is_peer(far, status):
+        notes += [f"Note: {overlap}" for overlap in review_overlaps(status, blamed=[far]).causes]
     if cause is not None and cause.fault in _UNKNOWN_DEVICE and status.node.approved:
         notes.append("If it is a guest, this node neither serves nor admits it; run: wesher-owner why NAME NODE:PORT")
     return Examination(near, far, steps, notes)

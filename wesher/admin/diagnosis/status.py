@@ -119,6 +119,7 @@ def _review_subnets(status: NodeStatus) -> Iterator[Finding]:
     if not status.subnets:
         return
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
+    from wesher.launcher.wireguard.local_use import list_parts_in_use  # noqa: PLC0415
     from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps  # noqa: PLC0415
 
     update_setup(service=find_helper_service(str(status.node.interface)))  # for the fix
@@ -126,5 +127,7 @@ def _review_subnets(status: NodeStatus) -> Iterator[Finding]:
     for part in subnets.inside_parts:
         text = f"this host is inside {part}, and reaches it directly and unencrypted whenever it is attached to it"
         yield Finding(Severity.NOTE, text)
+    for part in list_parts_in_use():
+        yield Finding(Severity.NOTE, f"{part} goes to the local network, unencrypted, because of `wesher use-local`")
     for overlap in find_overlaps(subnets):
         yield warning(str(overlap))

@@ -226,6 +226,7 @@ class Fault(Enum):
         "if {name} is not just restarting, start it, or advertise the subnet from another node")
     NETWORK_IS_LOCAL = (
         "{address} overlaps this host's own network {other_address}, but connections to it go through the tunnel",
+        "to reach the local network for a while, as for a login page, run `sudo wesher use-local {local_address}`; "
         "if this host is inside that subnet and never leaves it, [--inside +{address}]")
     NETWORK_DIFFERS = ("{address}: {name} advertises {other_address} instead",
         "use exactly the same subnet on both nodes")
