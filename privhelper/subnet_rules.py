@@ -52,6 +52,13 @@ _ANY_SOURCE: Final = {4: [None], 6: [ip_network("::/1"), ip_network("8000::/1")]
 """Together these match a lookup that has a source address, except that IPv4 has to rule out _NO_SOURCE first."""
 
 _TCP, _UDP, _ICMPV6 = 6, 17, 58
+_SERVERS: Final = (
+    (_TCP, _SYSTEM_PORTS, None),
+    (_TCP, _REGISTERED_PORTS, _EPHEMERAL_PORTS),
+    (_UDP, _SYSTEM_PORTS, _EPHEMERAL_PORTS),
+)
+"""The source and destination ports that hardly any client sends with."""
+
 _PORT_RANGE: Final = struct.Struct("=HH")
 _SKIP: Final = 0  # in place of a table
 
@@ -167,9 +174,7 @@ def _list_unjudged(to_lan: Rule, own_addresses: list[Address], *, is_followed: b
     ports, so no rule without ports may lead to a default route.
     """
     subnet = to_lan.to
-    servers = [(_TCP, _SYSTEM_PORTS), (_TCP, _REGISTERED_PORTS), (_UDP, _SYSTEM_PORTS)]
-    if is_followed:
-        servers.append((_UDP, _REGISTERED_PORTS))
+    servers = [*_SERVERS, (_UDP, _REGISTERED_PORTS, _EPHEMERAL_PORTS)] if is_followed else _SERVERS
 
     # A new connection has no source address yet, and must get the overlay address.
     if subnet.version == 4:
@@ -178,8 +183,8 @@ def _list_unjudged(to_lan: Rule, own_addresses: list[Address], *, is_followed: b
     for source in _ANY_SOURCE[subnet.version]:
         own_packets = Rule(subnet, _SKIP, _SERVER, source=source, is_local=True)
         if not is_followed:
-            for protocol, ports in servers:
-                yield own_packets._replace(protocol=protocol, source_ports=ports, destination_ports=_EPHEMERAL_PORTS)
+            for protocol, ports, client_ports in servers:
+                yield own_packets._replace(protocol=protocol, source_ports=ports, destination_ports=client_ports)
         elif subnet.version == 4:
             yield own_packets._replace(source_ports=_ALL_PORTS)
         else:
@@ -192,8 +197,8 @@ def _list_unjudged(to_lan: Rule, own_addresses: list[Address], *, is_followed: b
     if subnet.version == 6:  # the rest is for the reverse path check, which only IPv4 has
         return
 
-    for protocol, ports in servers:  # in containers and virtual machines
-        yield to_lan._replace(step=_SERVER, protocol=protocol, source_ports=ports, destination_ports=_EPHEMERAL_PORTS)
+    for protocol, ports, client_ports in servers:  # in containers and virtual machines
+        yield to_lan._replace(step=_SERVER, protocol=protocol, source_ports=ports, destination_ports=client_ports)
 
     # ARP and ping have no ports.
     yield Rule(subnet, SUBNET_TABLE, _ANY_PORT, source_ports=_ALL_PORTS)

@@ -21,7 +21,7 @@ from unittest.mock import patch
 import pytest
 
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, Host, read_networks
+from privhelper.host_networks import ALIAS, SUBNET_TABLE, Host, instance_number, read_networks
 from privhelper.host_networks import surroundings as surroundings_of
 from privhelper.lifetime import TunnelsLost
 from privhelper.netlink import MAX_DATAGRAM, Netlink, messages
@@ -37,7 +37,7 @@ from tests.contract.machine import NamespaceMachine
 from tests.lab import until
 from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard.blocking import block_at_boot
+from wesher.launcher.wireguard.blocking import block_at_boot, block_subnets
 from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
@@ -1007,19 +1007,20 @@ def expected_routes(networks: Collection[str], *, with_link: bool = True) -> set
 
 @pytest.fixture
 def accepting(netlink: Netlink, index: int, overlay: tuple[Network, list[Address]]) -> Link:
-    """Return a link with accepted networks, as after the first check of the helper."""
+    """Return a link with accepted networks, as it is once the helper has given it an address."""
     made = make_link(netlink, index, overlay[0], accepted=ACCEPTED[overlay[0].version])
     with IPRoute() as routing:
         configure_link(routing, made.pinned)
     made.check()
+    made.assign(overlay[1][0])
     return made
 
 
 def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
     accepting: Link, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
-    """Its two routes exist from the first check on, also without an address and without a peer. Each other program can
-    remove the first one, and then no packet leaves in clear. The next check repairs it."""
+    """Its two routes exist even without a peer. Any other program can remove the first one, and then no packet leaves
+    in clear. The next check repairs it."""
     networks = ACCEPTED[overlay[0].version]
     own_address, peer, *_ = overlay[1]
     default_route = "0.0.0.0/0" if own_address.version == 4 else "::/0"
@@ -1031,7 +1032,7 @@ def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
     def list_outgoing_links() -> set[str | None]:
         return {get_outgoing_link(host) for host in hosts}
 
-    route_deletions = [f"route del {net} dev {NAME}" for net in networks]
+    route_deletions = [f"route del {net} dev {NAME} table {SUBNET_TABLE}" for net in networks]
     for command in (f"address flush dev {NAME}", f"link set {NAME} down", *route_deletions):
         machine.ip(command)
         assert {None, NAME} >= list_outgoing_links()
@@ -1140,10 +1141,10 @@ def test_the_rules_of_accepted_networks_are_changed_only_when_the_host_changes(
     machine.ip("link delete lan")
     accepting.check()
     assert len(attached) > len(elsewhere)
-    assert elsewhere == list_rules(subnet.version)
+    assert sorted(elsewhere) == sorted(list_rules(subnet.version))
 
 
-def test_the_next_start_keeps_the_rules_and_removes_a_direct_route_from_the_main_table(
+def test_answers_keep_their_route_when_the_host_is_no_longer_inside(
     inside: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:
     """The previous helper was inside the network, or didn't ask. Answers to neighbours keep their route throughout."""
@@ -1169,7 +1170,7 @@ def test_the_next_start_keeps_the_rules_and_removes_a_direct_route_from_the_main
 
 
 @pytest.mark.parametrize("is_inside", [False, True])
-def test_an_accepted_network_is_blocked_at_boot_except_for_answers_dhcp_and_dns(
+def test_an_accepted_network_is_blocked_at_boot_except_for_logins_and_dhcp(
     netlink: Netlink,
     overlay: tuple[Network, list[Address]],
     machine: NamespaceMachine,
@@ -1183,11 +1184,38 @@ def test_an_accepted_network_is_blocked_at_boot_except_for_answers_dhcp_and_dns(
     machine.ip(*LAN, f"address add {subnet[9]}/{subnet.prefixlen} dev lan" + " nodad" * (subnet.version == 6))
 
     assert ("lan" if is_inside else None) == get_outgoing_link(subnet[5])
-    packets = [f"from {subnet[9]} ipproto tcp sport 22", "ipproto udp dport 53"]
+    packets = [f"from {subnet[9]} ipproto tcp sport 22"]
     if subnet.version == 4:
         packets.append("ipproto udp sport 68 dport 67")
     for packet in packets:
         assert "lan" == ip("route", "get", str(subnet[5]), *packet.split())[0]["dev"]
+
+
+def test_the_routes_of_release_1_0_leave_the_main_table_without_a_gap(
+    link: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
+) -> None:
+    """That release had no rules for a subnet that the host is inside."""
+    subnet = ip_network(ACCEPTED[overlay[0].version][0])
+    mark = f"proto kernel ssthresh {instance_number(NAME)}"
+    machine.ip(*LAN, f"route add {'0.0.0.0/0' if subnet.version == 4 else '::/0'} dev lan")
+    machine.ip(
+        f"route add {subnet} dev lan table 5789 metric 4240 {mark}",
+        f"route add {subnet} dev {NAME} metric 4241",
+        f"route add unreachable {subnet} metric 4242 {mark}",
+    )
+    later = make_link(netlink, index, overlay[0], accepted=[str(subnet)], inside=[str(subnet)])
+    original_change = Netlink.change
+
+    def change_and_look(*arguments: Any, **options: Any) -> None:
+        original_change(*arguments, **options)
+        assert get_outgoing_link(subnet[5]) in (NAME, None)
+
+    with patch.object(Netlink, "change", change_and_look):
+        block_subnets(netlink, later.pinned)
+        unblock_addresses(netlink, NAME, kept=later.pinned)
+        remove_former_subnets(netlink, later.pinned, index)
+    rows = ip(f"-{subnet.version}", "route", "show", "table", "all", str(subnet))
+    assert [row["table"] for row in rows] == [str(SUBNET_TABLE)]
 
 
 def test_another_mesh_keeps_its_nodes_inside_an_accepted_network(
@@ -1265,6 +1293,7 @@ def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
     later.check()
     assert get_outgoing_link(peer) is None
     assert [peer] == list(later.blocked)
+    later.assign(overlay[1][0])
     later.unblock([peer])  # the helper's check does this, because a configured network covers the address
     assert get_outgoing_link(peer) == NAME
     later.route([])

@@ -83,7 +83,7 @@ def test_a_laptop_reaches_a_nas_until_the_route_is_withdrawn(make_mesh: Callable
         run(gateway, STOP_ADVERTISING)
         until(partial(has_members, laptop, 2), 30, "all are members again")
         assert not reaches(laptop, NAS)
-        assert NAS not in laptop.run_ok("ip", "route")
+        assert NAS not in laptop.run_ok("ip", "route", "show", "table", "all")
         assert NAS not in gateway.run_ok("wesher", "gateway")
 
 

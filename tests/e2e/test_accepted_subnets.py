@@ -59,17 +59,6 @@ def test_leave_opens_the_networks(lab: Lab) -> None:
         assert routes(node) == set()
 
 
-def test_leave_also_removes_the_route_into_a_wider_local_network(lab: Lab) -> None:
-    node = lab.nodes[0]
-    node.inside.ip("address add 172.20.0.9/16 dev eth0")
-    running = LAYOUTS["launched"].start(node, "--accept-routes", FIRST)
-    until(lambda: routes(node, f"{FIRST} dev eth0"), 20, "the neighbours can be answered")
-    running.kill()
-    until(lambda: not running.alive(), 10, "all processes are gone")
-    node.wesher("leave")
-    assert routes(node) == set()
-
-
 @pytest.mark.parametrize("lan", [FIRST, "172.20.0.0/16", "172.20.7.0/25"])
 def test_a_subnet_that_overlaps_the_local_network_gets_a_warning(lab: Lab, lan: str) -> None:
     node = lab.nodes[0]

@@ -81,7 +81,7 @@ def test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear(lab:
     running.kill()
     member.run("ip", "link", "del", "wgoverlay", check=False)  # the kernel's link outlives its node
     assert not member.ping(office.host)
-    assert "unreachable" in member.run("ip", "route", "show", office.net).stdout
+    assert "unreachable" in member.run("ip", "route", "show", "table", "all", office.net).stdout
     assert "counter packets 0" in member.run("nft", "list", "table", "ip", "clear").stdout
 
 
@@ -155,6 +155,6 @@ def check_restarts(lab: Lab, begin: Callable[..., Split]) -> None:
 
     accepting.signal(signal.SIGTERM)
     assert accepting.wait(10) == 0
-    assert "unreachable" in member.run("ip", "route", "show", office.net).stdout
+    assert "unreachable" in member.run("ip", "route", "show", "table", "all", office.net).stdout
     begin(member, *join, "--accept-routes", office.net)
     until(reaches_network, 10, "the member reaches the network after a restart of its helper")

@@ -1,4 +1,4 @@
-"""The helper follows the host's resolvers through one file descriptor, and admits when it can't."""
+"""The helper follows the host's resolvers through one file descriptor, and names only single servers when it can't."""
 
 from __future__ import annotations
 
@@ -33,17 +33,14 @@ def test_a_file_that_is_rewritten_in_place_is_followed(path: Path, fd: int) -> N
     assert read_resolvers(fd, likely=[ROUTER]) == [OTHER]
 
 
-def test_the_resolvers_are_unknown_once_the_file_is_replaced(path: Path, fd: int) -> None:
+def test_the_last_and_the_likely_resolvers_count_once_the_file_is_replaced(path: Path, fd: int) -> None:
     path.unlink()
-    assert read_resolvers(fd, likely=[ROUTER]) is None
-    path.write_text(f"nameserver {OTHER}\n")
-    assert read_resolvers(fd, likely=[ROUTER]) is None
+    assert read_resolvers(fd, likely=[OTHER]) == [OTHER]
+    path.write_text("nameserver 192.168.1.3\n")
+    assert read_resolvers(fd, likely=[OTHER]) == [ROUTER, OTHER]
 
 
-def test_the_servers_of_a_local_cache_are_unknown_unless_it_is_systemd_resolved(path: Path, fd: int) -> None:
-    path.write_text("nameserver 127.0.0.1\n")
-    assert read_resolvers(fd, likely=[ROUTER]) is None
-    path.write_text("nameserver 127.0.0.53\n")
-    path.unlink()  # it replaces its file whenever the search domains change
-    path.write_text("nameserver 127.0.0.53\nsearch example.org\n")
-    assert read_resolvers(fd, likely=[ROUTER]) == [ROUTER]
+@pytest.mark.parametrize("cache", ["127.0.0.1", "127.0.0.53"])
+def test_a_local_cache_is_taken_to_ask_the_likely_resolvers(path: Path, fd: int, cache: str) -> None:
+    path.write_text(f"nameserver {cache}\n")
+    assert read_resolvers(fd, likely=[ROUTER]) == [ip_address(cache), ROUTER]

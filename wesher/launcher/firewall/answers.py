@@ -183,7 +183,8 @@ def list_chains(answers: Answers) -> list[Chain]:
         add_step("admit", from_ipv6, [is_call + mark_as_answer], Hook.PREROUTING, _MARK_PRIORITY)
 
     # This host's own packets. The kernel routes one again if a chain of the type "route" changes its mark.
-    add_step("restore_source", to_subnets, list(_list_source_rules(answers)), Hook.OUTPUT, _SOURCE_PRIORITY)
+    chains.append(Chain("restore_source ", list(_list_source_rules(answers))))
+    add_step("find_call", to_subnets, list(_list_call_rules(answers)), Hook.OUTPUT, _SOURCE_PRIORITY)
     recognise_own = [*recognise, *_list_stateless_rules(answers)]
     add_step("recognise_own", to_subnets, recognise_own, Hook.OUTPUT, _MARK_PRIORITY)
     judge_own = [*overrule, *_list_rerouting_rules(answers)]
@@ -245,16 +246,20 @@ def _list_notes(answers: Answers, side: str) -> Iterator[bytes]:
             yield flows.note(side, family)
 
 
-def _list_source_rules(answers: Answers) -> Iterator[bytes]:
-    """Yield the rules that give a wildcard UDP server's answer the address that was called."""
+def _list_call_rules(answers: Answers) -> Iterator[bytes]:
+    """Yield the rules that pick out the answers of wildcard UDP servers."""
     for family in answers.families:
         yield _UDP.match_reply(_TUNNEL, family) + nft.accept()
+        yield _CALLS.match_reply(_OUTSIDE, family) + nft.go_to("restore_source ")
+
+
+def _list_source_rules(answers: Answers) -> Iterator[bytes]:
+    """Yield the rules that replace the overlay address of such an answer with the address that was called."""
+    for family in answers.families:
+        restore = _CALLED.load_reply(family) + nft.set_source_from_map(_CALLED.name_set(_OUTSIDE, family), family)
         for address in answers.own_addresses:
             if address.version == family.version:
-                restore = _CALLED.load_reply(family) + nft.set_source_from_map(
-                    _CALLED.name_set(_OUTSIDE, family), family
-                )
-                yield nft.match_source(address) + _CALLS.match_reply(_OUTSIDE, family) + restore
+                yield nft.match_source(address) + _IS_UDP + restore
 
 
 def _list_stateless_rules(answers: Answers) -> Iterator[bytes]:

@@ -24,6 +24,7 @@ from wesher.common.host.syscalls import preallocate
 from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
 from wesher.launcher.directories import hand_over_keys
+from wesher.launcher.firewall.answers import load_at_boot
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 
@@ -101,8 +102,6 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
             routes.place_subnet_rules(is_followed=False)
 
     if pinned.accept_routes:
-        from wesher.launcher.firewall.answers import load_at_boot  # noqa: PLC0415 - most boots don't need it
-
         with suppress(OSError):  # the routing rules are safe by themselves, and the helper's start reports the reason
             load_at_boot(pinned)
 

@@ -11,6 +11,7 @@ is killed, they are dropped.
 from __future__ import annotations
 
 import os
+import secrets
 import select
 import signal
 import socket
@@ -95,16 +96,17 @@ def begin_use(parts: Sequence[Network], duration_s: float) -> list[str]:
     with notifications, closing(routing), closing(netfilter):
         accepted = [rt.destination(body) for body in _read_table(routing, SUBNET_TABLE)]
         place = _survey(routing, parts)
+        number = 1 + secrets.randbelow(1 << 31)  # tells the routes and the table from a successor's
         routes = []
         for part, route in zip(parts, place.routes, strict=True):
             if not any(part.overlaps(subnet) for subnet in accepted):
                 raise CommandError(f"{part} is in no accepted subnet, so this host already reaches it without a tunnel")
             if route is None or (part.num_addresses > 1 and route.to.prefixlen == 0):
                 raise CommandError(f"{part} is not on a network of this host; `ip route` lists those")
-            routes.append(route._replace(to=part, metric=os.getpid()))  # the metric tells them from a successor's
+            routes.append(route._replace(to=part, metric=number))
         interfaces = [socket.if_indextoname(route.link) for route in routes]
 
-        table = f"wesher-local/{os.getpid()} "
+        table = f"wesher-local/{number} "
         # No interruption may come between the first change and the fork, or nothing would end it.
         former_mask = signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTING_SIGNALS)
         is_watched = False
