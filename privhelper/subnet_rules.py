@@ -33,8 +33,8 @@ _OWN, _EXEMPTION, _JUDGED, _SERVER, _ANY_PORT, _PORTLESS, _REMAINDER, _END = ran
 ANSWER_MARK: Final = 1 << 28
 JUDGED_MARK: Final = 1 << 29
 
-LOCAL_USE_TABLE: Final = 5789
-"""Empty, except while root has asked for the local network with `wesher use-local`."""
+LOCAL_USE_TABLE: Final = 5790
+"""Empty, except while root has asked for the local network with `wesher use-local`. Release 1.0.0 fills 5789."""
 
 Ports = tuple[int, int]  # the first and the last
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
 from collections.abc import Callable
@@ -159,6 +160,7 @@ class Home:
             (40000, TCP, 0),
             (40000, TCP, 700),
             (445, UDP, 123),
+            (40000, TCP, 2001),
         ):
             assert call(self.laptop, self.numbers.nas, port, kind, source_port) == answer, (port, kind, source_port)
 
@@ -256,6 +258,13 @@ def test_a_lease_that_names_the_nas_as_router_and_resolver_gets_only_those_jobs(
     laptop.write("/etc/resolv.conf", f"nameserver {internet}\n".encode())
     home.await_answer(home.through_gateway, 53, UDP)
 
+    rules = home.list_rules()
+    laptop.write("/etc/resolv.conf", b"nameserver 127.0.0.1\n")  # a local cache, whose servers are unknown
+    laptop.inside.ip("address flush dev wifi scope global")
+    home.lease(numbers.length)
+    until(lambda: home.list_rules() != rules and "uidrange" in home.list_rules(), 20, "the helper has followed")
+    assert call(laptop, numbers.nas, 53, UDP) == home.through_gateway
+
 
 @BOTH_VERSIONS
 def test_a_hotel_gets_no_connection_that_is_bound_like_a_servers_answer(
@@ -302,12 +311,13 @@ def test_at_home_the_lan_is_answered_directly_and_called_through_the_gateway(
     serve(home.laptop, "host", numbers)
     serve(container, "container", numbers)
 
-    def assert_nas_is_answered() -> None:
+    def assert_nas_is_answered(*kinds_on_host: int) -> None:
         home.nas.inside.ip("neighbour flush all")
         home.laptop.inside.ip("neighbour flush all")
         until(lambda: home.nas.ping(numbers.laptop), 10, "the host answers a ping")
-        for kind in TCP, UDP:
+        for kind in kinds_on_host:
             assert call(home.nas, numbers.laptop, 8080, kind) == f"host {numbers.nas}"
+        for kind in TCP, UDP:
             assert call(home.nas, numbers.laptop, 9090, kind) == f"container {numbers.nas}"
         assert call(home.nas, numbers.laptop, 445, source_port=800) == f"host {numbers.nas}"
 
@@ -315,12 +325,12 @@ def test_at_home_the_lan_is_answered_directly_and_called_through_the_gateway(
     home.await_helper()
     home.assert_nas_is_called(home.through_gateway)
     until(lambda: call(container, numbers.nas) == home.through_gateway, 10, "the container uses the tunnel")
-    assert_nas_is_answered()
+    assert_nas_is_answered(TCP, UDP)
 
     home.crash()
     home.assert_nas_is_called("")
     assert call(container, numbers.nas) == ""
-    assert_nas_is_answered()
+    assert_nas_is_answered(TCP)  # a UDP server on the wildcard address needs a route before it sends
 
 
 def test_at_home_the_tunnel_to_the_gateway_runs_over_the_accepted_subnet(make_lab: Callable[[int], Lab]) -> None:
@@ -359,6 +369,47 @@ def test_a_node_that_is_inside_reaches_the_subnet_directly_while_it_is_attached(
     laptop.wesher("leave")
     assert "proto kernel" not in home.list_rules()
     assert "table 578" not in laptop.run("ip", "route", "show", "table", "all").stdout
+
+
+@BOTH_VERSIONS
+@pytest.mark.cures("NETWORK_IS_LOCAL")
+def test_the_commands_lead_to_a_login_page_that_the_subnet_hides(
+    make_lab: Callable[[int], Lab], numbers: Numbers
+) -> None:
+    home = Home(make_lab(4), numbers, is_whole_lan=True, is_in_hotel=True)
+    laptop = home.laptop
+    directly = f"stranger {numbers.laptop}"
+    internet = "198.51.100.0/24" if numbers.version == 4 else "2001:db8::/64"
+    home.lease(numbers.length)
+    laptop.inside.ip(f"route add {internet} via {numbers.nas} dev wifi proto dhcp")
+    command = f"wesher use-local {numbers.nas}`"
+
+    assert command in laptop.wesher("status", "--check").stderr
+    assert command in laptop.wesher("why", f"{numbers.nas}:445").stdout
+
+    home.gateway.link_down()  # as it seems behind a login page
+    assert command in json.loads(laptop.wesher("why", "--json", f"{numbers.nas}:445", check=False).stdout)["fix"]
+    assert command in json.loads(laptop.wesher("status", "--check", "--json", check=False).stdout)["degraded"][0]
+
+    laptop.wesher("use-local", numbers.nas)
+    assert call(laptop, numbers.nas) == directly
+    assert "because of `wesher use-local`" in laptop.wesher("status").stdout
+    assert "through wifi, without a tunnel" in laptop.wesher("why", f"{numbers.nas}:445").stdout
+    laptop.wesher("use-local", "--off")
+    assert call(laptop, numbers.nas) == ""
+
+    home.daemon.signal(signal.SIGTERM)
+    home.daemon.wait(20)
+    laptop.wesher("use-local", numbers.lan)
+    assert call(laptop, numbers.nas) == directly
+    assert numbers.lan in laptop.wesher("use-local").stdout
+    laptop.inside.ip("address flush dev wifi scope global")
+    until(lambda: numbers.lan not in laptop.wesher("use-local").stdout, 10, "it has ended with the network")
+
+    for mistake in ("wiki", f"{numbers.nas}/8", numbers.lan, "203.0.113.7"):
+        refused = laptop.wesher("use-local", mistake, check=False)
+        assert refused.returncode != 0
+        assert len(refused.stderr.splitlines()) == 1
 
 
 def test_a_gateway_is_inside_its_own_routes(make_lab: Callable[[int], Lab]) -> None:

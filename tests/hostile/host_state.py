@@ -9,6 +9,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
+from privhelper.host_networks import SUBNET_TABLE
 from tests.lab import Node
 from tests.lab.mesh import INTERFACE, managed_names
 from wesher.launcher.wireguard.access_names import name_table
@@ -146,7 +147,8 @@ def _split_dump(dump: str) -> list[list[str]]:
 def _read_mesh_state(listings: dict[str, str], lines: dict[str, str]) -> MeshState:
     links = _list_mesh_rows(listings["links"])
     routes = _list_mesh_rows(listings["routes"]) + _list_mesh_rows(listings["routes6"])
-    added = frozenset(route["dst"] for route in routes if route["table"] == "main" and route["protocol"] != "kernel")
+    in_our_tables = [route for route in routes if route["table"] in ("main", str(SUBNET_TABLE))]
+    added = frozenset(route["dst"] for route in in_our_tables if route["protocol"] != "kernel")
     closed = frozenset(route["dst"] for route in routes if _is_closing_route(route))
 
     device, *peers = _split_dump(listings["device"])
