@@ -37,8 +37,8 @@ RESTART_STATUS: Final = 75
 """The exit status that makes systemd start the next helper at once, without waiting for an agent to connect. A handover
 needs it in two cases:
 
-    - We have started the handover ourselves, because the hosts file was replaced. A hostile agent could otherwise keep
-      the tunnels unchecked by not connecting.
+    - We have started the handover ourselves, because the hosts file or resolv.conf was replaced. A hostile agent could
+      otherwise keep the tunnels unchecked by not connecting.
     - There are access rules. An inactive unit would lose its stored socket, and before Linux 6.9 the rules with it.
 """
 
@@ -207,7 +207,7 @@ def _serve(server: Server) -> int:
 def _needs_successor_at_once(server: Server) -> bool:
     """Return whether the next helper must start without waiting for an agent. RESTART_STATUS explains both cases."""
     has_access_rules = server.mesh.access is not None
-    return server.is_hosts_file_replaced or has_access_rules
+    return server.is_hosts_file_replaced or server.mesh.host.has_lost_resolvers or has_access_rules
 
 
 def _log_exit(log: Log, reason: str, cleanup_error: str | None, *, is_error: bool) -> None:

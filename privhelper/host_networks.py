@@ -24,7 +24,7 @@ from privhelper.netlink import (
     unpack_int,
 )
 from privhelper.options import Pinned
-from privhelper.resolvers import read_resolvers
+from privhelper.resolvers import is_replaced, read_resolvers
 from privhelper.rules import PeerVerdict, Surroundings
 
 # How instances of wesher recognise what they have made (routes.py).
@@ -347,15 +347,13 @@ class OwnRoutes:
     local: LocalNetworks = field(default_factory=LocalNetworks)
 
 
-def find_own_routes(
-    host: HostNetworks, pinned: Pinned, own_link: int, resolvers: Collection[Address] = ()
-) -> OwnRoutes:
+def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRoutes:
     """Pick this instance's addresses and routes out of `host`, along with the networks that overlap its subnets."""
     instance = instance_number(pinned.interface)
     wesher_links = {own_link} | {link.index for link in host.links if link.alias == ALIAS}
     own_routes = OwnRoutes(
         addresses={address.local for address in host.addresses if address.index == own_link},
-        local=find_local_networks(host, pinned.accepted_subnets, wesher_links)._replace(resolvers=resolvers),
+        local=find_local_networks(host, pinned.accepted_subnets, wesher_links),
     )
 
     seen_addresses = set()
@@ -428,6 +426,9 @@ class Host:
     resolvers: Collection[Address] = ()  # at our start
     resolv_conf: int | None = None  # its file descriptor, only with accepted subnets
     dhcp_links: Collection[str] = ()
+    has_lost_resolvers: bool = False  # only a restart can tell which of them need an exemption on the present network
+    _first_attachments: set[tuple[int, Network]] | None = None
+    _has_moved: bool = False  # to or from a network that overlaps an accepted subnet
     _change_count: int = 0
     _read_at: int | None = None  # the count when `_surroundings` was read
     _surroundings: Surroundings = field(default_factory=Surroundings)
@@ -443,11 +444,21 @@ class Host:
 
     def read_own_routes(self) -> OwnRoutes:
         host = self._read()
-        likely_resolvers = list(self.resolvers)
+        own_routes = find_own_routes(host, self.pinned, self.link)
+
+        # The resolvers of our start may be the office's, whose addresses are strangers' on the next network.
+        attachments = {(address.index, address.network) for address in own_routes.local.attachments}
+        if self._first_attachments is None:
+            self._first_attachments = attachments
+        self._has_moved |= attachments != self._first_attachments
+        self.has_lost_resolvers = self._has_moved and bool(attachments) and is_replaced(self.resolv_conf)
+
+        likely_resolvers = [] if self._has_moved else list(self.resolvers)
         for route in host.routes:
             if route.protocol == rt.PROTOCOL_DHCP:
                 likely_resolvers += route.gateways
-        return find_own_routes(host, self.pinned, self.link, read_resolvers(self.resolv_conf, likely_resolvers))
+        own_routes.local = own_routes.local._replace(resolvers=read_resolvers(self.resolv_conf, likely_resolvers))
+        return own_routes
 
     def judge_route(self, endpoint: Address) -> PeerVerdict:
         """Return ACCEPTED unless the kernel would deliver WireGuard's packets for `endpoint` to this host, or into our

@@ -46,7 +46,7 @@ class Cause(Enum):
     BYE = auto()  # the agent sends BYE
     DISCONNECT = auto()  # the agent disconnects
     STOP = auto()  # SIGTERM or SIGINT
-    RESTART = auto()  # SIGUSR2, or the hosts file has been replaced
+    RESTART = auto()  # SIGUSR2, or the hosts file or resolv.conf has been replaced
     RELOAD = auto()  # SIGHUP, which has no bearing on the lifetime
     WIREGUARD_GONE = auto()  # wireguard-go exits
 

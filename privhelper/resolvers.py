@@ -23,20 +23,23 @@ def parse_resolv_conf(resolv_conf: str) -> list[Address]:
     return resolvers
 
 
+def is_replaced(fd: int | None) -> bool:
+    """Return whether RESOLV_CONF is now another file than `fd`. The sandbox keeps us from opening that one."""
+    with suppress(OSError):
+        return fd is not None and not os.path.samestat(os.fstat(fd), os.stat(RESOLV_CONF))
+    return False
+
+
 def read_resolvers(fd: int | None, likely: Collection[Address]) -> Collection[Address]:
     """Return the servers that the host asks now, given RESOLV_CONF as `fd`.
 
-    They are taken to be the `likely` ones if a local cache chooses them, or if the file was replaced, because we can
-    open no other. systemd-resolved ties its UDP queries to the link of a lease's server, so any others still get those.
+    They are taken to be the `likely` ones if the file was replaced, or if a local cache chooses them. systemd-resolved
+    ties its UDP queries to the link of a lease's server, so any others still get those.
     """
-    if fd is None:
+    if fd is None or is_replaced(fd):
         return likely
     try:
         listed = parse_resolv_conf(os.pread(fd, MAX_RESOLV_CONF_BYTES, 0).decode(errors="replace"))
-        is_replaced = not os.path.samestat(os.fstat(fd), os.stat(RESOLV_CONF))
     except OSError:
         return likely
-
-    if is_replaced or any(resolver.is_loopback for resolver in listed):
-        return [*listed, *likely]
-    return listed
+    return likely if any(resolver.is_loopback for resolver in listed) else listed

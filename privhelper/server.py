@@ -311,6 +311,10 @@ class Server:
         peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
         self._schedule.on_checked(began, time.monotonic(), has_found=has_found_fault, peer_count=peer_count)
 
+        if self.mesh.host.has_lost_resolvers and self._may_hand_over():
+            self.log.warning("another file has replaced resolv.conf; restarting to open it, while the tunnels stay up")
+            self._advance_lifetime(Cause.RESTART)
+
         is_newly_replaced = self._handle_replaced_hosts_file()
         if is_newly_replaced or has_found_fault:  # in both cases, the agent should set everything again
             self._send_news(Event.REPAIRED)

@@ -98,7 +98,7 @@ class Scene:
         self.routes.repair_link()
         self.routes.assign(ip_address(self.overlay_address))
         host = read_networks(self.routing, self.pinned.overlay_net, self.link)
-        self.routes.repair(find_own_routes(host, self.pinned, self.link, resolvers=[]), blocked=(), tunnelled=())
+        self.routes.repair(find_own_routes(host, self.pinned, self.link), blocked=(), tunnelled=())
 
     def stop(self) -> None:
         self.routes.delete_link([])

@@ -1191,6 +1191,35 @@ def test_an_accepted_network_is_blocked_at_boot_except_for_logins_and_dhcp(
         assert "lan" == ip("route", "get", str(subnet[5]), *packet.split())[0]["dev"]
 
 
+def test_a_resolver_of_the_office_is_not_exempt_on_the_next_network(
+    netlink: Netlink, index: int, machine: NamespaceMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The DHCP client replaces resolv.conf, so the helper asks for a restart to learn the new ones."""
+    path = tmp_path / "resolv.conf"
+    monkeypatch.setattr("privhelper.resolvers.RESOLV_CONF", str(path))
+    machine.ip(*LAN, "address add 192.168.7.9/24 dev lan")
+    link = make_link(netlink, index, NET, "192.168.7.20", accepted=["192.168.7.0/24"])
+    path.write_text("nameserver 192.168.7.20\n")
+
+    def find_exit(resolver: str) -> str:
+        repair(link, ip_address("10.1.2.1"), [])
+        return str(ip("route", "get", resolver, "ipproto", "udp", "dport", "53")[0]["dev"])
+
+    with path.open() as file:
+        link.host.resolv_conf = file.fileno()
+        assert (find_exit("192.168.7.20"), find_exit("192.168.7.21")) == ("lan", NAME)
+        path.unlink()
+        path.write_text("nameserver 192.168.7.20\n")  # a renewal
+        assert (find_exit("192.168.7.20"), find_exit("192.168.7.21")) == ("lan", NAME)
+        assert not link.host.has_lost_resolvers
+
+        machine.ip("address flush dev lan")
+        link.check()
+        machine.ip("address add 192.168.7.9/24 dev lan", "route add default via 192.168.7.1 proto dhcp")
+        assert (find_exit("192.168.7.20"), find_exit("192.168.7.1")) == (NAME, "lan")
+        assert link.host.has_lost_resolvers
+
+
 def test_the_routes_of_release_1_0_leave_the_main_table_without_a_gap(
     link: Link, netlink: Netlink, index: int, overlay: tuple[Network, list[Address]], machine: NamespaceMachine
 ) -> None:

@@ -33,14 +33,13 @@ def test_a_file_that_is_rewritten_in_place_is_followed(path: Path, fd: int) -> N
     assert read_resolvers(fd, likely=[ROUTER]) == [OTHER]
 
 
-def test_the_last_and_the_likely_resolvers_count_once_the_file_is_replaced(path: Path, fd: int) -> None:
+def test_the_likely_resolvers_count_once_the_file_is_replaced(path: Path, fd: int) -> None:
     path.unlink()
-    assert read_resolvers(fd, likely=[OTHER]) == [OTHER]
     path.write_text("nameserver 192.168.1.3\n")
-    assert read_resolvers(fd, likely=[OTHER]) == [ROUTER, OTHER]
+    assert read_resolvers(fd, likely=[OTHER]) == [OTHER]
 
 
 @pytest.mark.parametrize("cache", ["127.0.0.1", "127.0.0.53"])
 def test_a_local_cache_is_taken_to_ask_the_likely_resolvers(path: Path, fd: int, cache: str) -> None:
     path.write_text(f"nameserver {cache}\n")
-    assert read_resolvers(fd, likely=[ROUTER]) == [ip_address(cache), ROUTER]
+    assert read_resolvers(fd, likely=[ROUTER]) == [ROUTER]
