@@ -198,6 +198,7 @@ class FakeLink:
     assigned: Address | None = None
     relayed: set[Address] = field(default_factory=set)
     """The addresses whose tunnel route was last given the smaller MTU."""
+    has_lost_resolvers: bool = False
     _change_count: int = 0
 
     def lose(self) -> None:

@@ -40,6 +40,7 @@ KNOWN_LINES: Final = (
     r"WARNING helper: no agent connected within \d+ s; removing all tunnels and exiting",
     rf"WARNING helper: repaired: ({_REPAIR})(, ({_REPAIR}))*",
     r"WARNING helper: another file has replaced the hosts file; restarting to open it, while the tunnels stay up",
+    r"WARNING helper: another file has replaced resolv\.conf; restarting to open it, while the tunnels stay up",
     r"ERROR helper: stopping: interface \S+ was deleted",
     r"ERROR helper: stopping: another program changed the key of interface \S+",
     r"ERROR helper: (cannot repair the network settings|cannot remove everything): [A-Za-z /-]+",
