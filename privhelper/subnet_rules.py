@@ -174,7 +174,9 @@ def _list_unjudged(to_lan: Rule, own_addresses: list[Address], *, is_followed: b
     ports, so no rule without ports may lead to a default route.
     """
     subnet = to_lan.to
-    servers = [*_SERVERS, (_UDP, _REGISTERED_PORTS, _EPHEMERAL_PORTS)] if is_followed else _SERVERS
+    servers: list[tuple[int, Ports, Ports | None]] = list(_SERVERS)
+    if is_followed:
+        servers.append((_UDP, _REGISTERED_PORTS, _EPHEMERAL_PORTS))
 
     # A new connection has no source address yet, and must get the overlay address.
     if subnet.version == 4:

@@ -39,6 +39,19 @@ def test_a_launched_helper_ends_when_its_agent_disconnects(start: Start) -> None
     assert serving.helper.has(A)
 
 
+def test_a_service_that_has_lost_its_resolvers_leaves_the_tunnels_to_a_successor(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("privhelper.server.CHECK_INTERVAL_S", 0.0)
+    serving = start(60.0, has_successor=True)
+    serving.connect().configure(A)
+    serving.helper.link.has_lost_resolvers = True
+    serving.changes.report()
+    assert 0 == serving.wait_for_end()
+    assert serving.server.lifetime.hands_over
+    assert serving.helper.has(A)
+
+
 def test_a_launched_helper_ends_if_its_agent_disconnects_without_a_request(start: Start) -> None:
     """The agent may have failed at its start."""
     serving = start()

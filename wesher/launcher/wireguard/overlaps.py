@@ -65,7 +65,7 @@ def find_overlaps(subnets: SubnetSettings, address: Address | None = None) -> li
         local = find_local_networks(host, [subnet], wesher_links)
 
         networks = [attachment.network for attachment in local.attachments]
-        routers = []
+        routers: list[Address] = []
         for route in host.routes:
             is_foreign = route.table == MAIN_TABLE and not route.instance and not route.links & wesher_links
             if is_foreign and route.kind == UNICAST:
