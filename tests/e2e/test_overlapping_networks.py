@@ -382,24 +382,26 @@ def test_the_commands_lead_to_a_login_page_that_the_subnet_hides(
     internet = "198.51.100.0/24" if numbers.version == 4 else "2001:db8::/64"
     home.lease(numbers.length)
     laptop.inside.ip(f"route add {internet} via {numbers.nas} dev wifi proto dhcp")
+    page = f"{numbers.nas}:445" if numbers.version == 4 else f"[{numbers.nas}]:445"
     command = f"wesher use-local {numbers.nas}`"
 
     assert command in laptop.wesher("status", "--check").stderr
-    assert command in laptop.wesher("why", f"{numbers.nas}:445").stdout
+    assert command in laptop.wesher("why", page).stdout
 
     home.gateway.link_down()  # as it seems behind a login page
-    assert command in json.loads(laptop.wesher("why", "--json", f"{numbers.nas}:445", check=False).stdout)["fix"]
+    assert command in json.loads(laptop.wesher("why", "--json", page, check=False).stdout)["fix"]
     assert command in json.loads(laptop.wesher("status", "--check", "--json", check=False).stdout)["degraded"][0]
 
     laptop.wesher("use-local", numbers.nas)
     assert call(laptop, numbers.nas) == directly
     assert "because of `wesher use-local`" in laptop.wesher("status").stdout
-    assert "through wifi, without a tunnel" in laptop.wesher("why", f"{numbers.nas}:445").stdout
+    assert "through wifi, without a tunnel" in laptop.wesher("why", page).stdout
     laptop.wesher("use-local", "--off")
     assert call(laptop, numbers.nas) == ""
 
     home.daemon.signal(signal.SIGTERM)
     home.daemon.wait(20)
+    assert command in laptop.wesher("why", page, check=False).stderr
     laptop.wesher("use-local", numbers.lan)
     assert call(laptop, numbers.nas) == directly
     assert numbers.lan in laptop.wesher("use-local").stdout

@@ -30,6 +30,7 @@ from wesher.version import VERSION
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 _DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
+_NO_DAEMON_STATUS: Final = 3
 
 _COMMANDS_THAT_KEEP_ROOT: Final = ("guest", "join", "leave", "service", "set", "uninstall")
 """These change the host after the agent has answered. All others drop root before they read its answer."""
@@ -37,6 +38,7 @@ _COMMANDS_THAT_KEEP_ROOT: Final = ("guest", "join", "leave", "service", "set", "
 _LATE_IMPORTS: Final = (
     "encodings.idna",
     "nacl.bindings",
+    "wesher.admin.diagnosis.hidden_networks",
     "wesher.admin.diagnosis.remedies",
     "wesher.common.dns.contacts",
     "wesher.common.policy.policy",
@@ -241,6 +243,11 @@ def _run_command() -> NoReturn:
     except click.Abort:
         sys.exit(130)
     except UserError as error:
+        if command in ("status", "why") and error.exit_status == _NO_DAEMON_STATUS:
+            from wesher.admin.diagnosis.hidden_networks import describe_blocked_overlaps  # noqa: PLC0415
+
+            for line in describe_blocked_overlaps():  # stopping wesher is what people try first at a login page
+                messages.warn(line)
         _exit_with_error(str(error), error.exit_status)
     except OSError as error:
         if command == "agent":

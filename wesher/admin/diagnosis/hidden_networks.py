@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from ipaddress import ip_network
 from typing import NamedTuple
 
 from wesher.admin.control.answers import NodeStatus
+from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.text import Name
-from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps
+from wesher.launcher.wireguard.local_use import list_accepted_subnets
+from wesher.launcher.wireguard.overlaps import SubnetSettings, find_overlaps, find_users_route
 
 
 class Overlaps(NamedTuple):
@@ -32,3 +36,16 @@ def review_overlaps(status: NodeStatus, blamed: Collection[Name]) -> Overlaps:
         else:
             overlaps.others.append(str(overlap))
     return overlaps
+
+
+def describe_blocked_overlaps() -> Iterator[str]:
+    """Yield a line for each local network that stays hidden although the daemon isn't running."""
+    with suppress(OSError):
+        for overlap in find_overlaps(SubnetSettings(list_accepted_subnets())):
+            wanted = overlap.values["local_address"]
+            addresses = ip_network(str(wanted))
+            if not find_users_route(addresses[addresses.num_addresses // 2]):  # or else the host is inside the subnet
+                yield adapt_commands(
+                    f"{overlap.values['address']} overlaps this host's own network {overlap.values['other_address']}, "
+                    f"and stays blocked; to reach the local network for a while, run `sudo wesher use-local {wanted}`"
+                )

@@ -76,6 +76,12 @@ def list_parts_in_use() -> list[Network]:
         return [rt.destination(body) for body in _read_table(routing, LOCAL_USE_TABLE)]
 
 
+def list_accepted_subnets() -> list[Network]:
+    """Return the accepted subnets of all meshes on this host, running or not. Raises OSError."""
+    with closing(open_rtnetlink()) as routing:
+        return list(dict.fromkeys(map(rt.destination, _read_table(routing, SUBNET_TABLE))))
+
+
 def end_use() -> list[Network]:
     """Put every part back into the tunnel, and return them. Raises OSError."""
     with closing(open_rtnetlink()) as routing:
@@ -94,7 +100,7 @@ def begin_use(parts: Sequence[Network], duration_s: float) -> list[str]:
     routing = open_rtnetlink()
     netfilter = Netlink(connect(NETLINK_NETFILTER))
     with notifications, closing(routing), closing(netfilter):
-        accepted = [rt.destination(body) for body in _read_table(routing, SUBNET_TABLE)]
+        accepted = list_accepted_subnets()
         place = _survey(routing, parts)
         number = 1 + secrets.randbelow(1 << 31)  # tells the routes and the table from a successor's
         routes = []
@@ -153,7 +159,7 @@ def _permit(netfilter: Netlink, table: str, parts: Sequence[Network], interfaces
 
 def _check_route(routing: Netlink, route: _Route) -> None:
     """Raise CommandError unless the kernel now takes the `route` for those of its addresses that are accepted."""
-    for subnet in map(rt.destination, _read_table(routing, SUBNET_TABLE)):
+    for subnet in list_accepted_subnets():
         for common in intersect([subnet], [route.to]):
             address = common[common.num_addresses // 2]
             body = routing.ask(rt.GET_ROUTE, rt.encode_route(address))

@@ -128,7 +128,7 @@ def test_no_fix_for_a_second_mesh_touches_the_first(fault: Fault, service: str) 
     fix = fault(**dict.fromkeys(fault.fields, Name("lab"))).remedy
     assert re.findall(r"wgoverlay|(?<!/doc)/wesher(?:-priv)?(?![\w-])|systemctl [^`]*wesher[\w-]*[ `]", fix) == []
     for command, words, option in re.findall(r"sudo wesher ([a-z-]+)((?: [a-z]+)?)( --\w+ [\w@]+)?", fix):
-        if command == "gateway":  # one run serves all meshes of a host
+        if command in ("gateway", "use-local"):  # one run serves all meshes of a host
             continue
         assert option in (" --interface lab", " --unit wesher@lab")
         found = CommandTable()[command]
