@@ -29,7 +29,7 @@ _MAX_MINUTES: Final = 720
 @click.option("--off", is_flag=True, help="End it now.")
 def use_local(addresses: Sequence[str], minutes: int, *, off: bool) -> None:
     """An accepted subnet goes through the tunnel even if the local network has the same addresses. To open the login
-    page of a café or use a hotel's printer, name its address, or the whole local subnet. Every program on this host
+    page of a hotspot or use a hotel's printer, name its address, or the whole local subnet. Every program on this host
     then reaches those ADDRESSES there, unencrypted, and no longer reaches the subnet's hosts that have them. Queries
     for the domains in split-dns stay in the tunnel. Without ADDRESSES, shows what is in use.
 

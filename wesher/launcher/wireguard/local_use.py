@@ -1,4 +1,4 @@
-"""Let this host use parts of an accepted subnet on its local network for a while, as for a café's login page.
+"""Let this host use parts of an accepted subnet on its local network for a while, as for a hotspot's login page.
 
 The routing rules of every accepted subnet look at LOCAL_USE_TABLE (privhelper/subnet_rules.py), whether or not wesher
 is running. This copies the host's own route for each part into that table. A socket that is tied to the mesh's
