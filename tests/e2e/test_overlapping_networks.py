@@ -405,7 +405,7 @@ def test_the_commands_lead_to_a_login_page_that_the_subnet_hides(
     laptop.wesher("use-local", numbers.lan)
     assert call(laptop, numbers.nas) == directly
     assert numbers.lan in laptop.wesher("use-local").stdout
-    laptop.inside.ip("address flush dev wifi scope global")
+    laptop.inside.ip("address flush dev wifi scope global", "link set wifi down")
     until(lambda: numbers.lan not in laptop.wesher("use-local").stdout, 10, "it has ended with the network")
 
     for mistake in ("wiki", f"{numbers.nas}/8", numbers.lan, "203.0.113.7"):

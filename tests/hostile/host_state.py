@@ -110,7 +110,8 @@ def _rows(name: str, text: str) -> list[Any]:
 
 
 def _belongs_to_mesh(row: dict[str, Any]) -> bool:
-    has_rule = "suppress_ifgroup" in row  # the routing rule of a helper
+    # The routing rules of a helper. `ip` only shows their mark for those that name a table.
+    has_rule = "suppress_ifgroup" in row or (row.get("protocol") == "kernel" and not {"goto", "nop"}.isdisjoint(row))
     return has_rule or INTERFACE in (row.get("dev"), row.get("ifname")) or _is_closing_route(row)
 
 

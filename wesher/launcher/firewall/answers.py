@@ -264,6 +264,14 @@ def _list_source_rules(answers: Answers) -> Iterator[bytes]:
 
 def _list_stateless_rules(answers: Answers) -> Iterator[bytes]:
     """Yield the rules that mark this host's own TCP and ICMP as answers, unless they start a flow or are the mesh's."""
+    yield _IS_UDP + nft.accept()
+    # A shortcut for the bulk of the traffic, past the many addresses that the node can have.
+    yield (
+        nft.match_output(answers.pinned.interface)
+        + nft.match_source(answers.pinned.overlay_net)
+        + _IS_TCP
+        + nft.accept()
+    )
     for source in (*answers.own_addresses, *answers.routes):
         yield nft.match_source(source) + nft.accept()
     yield _match_neighbour_discovery() + nft.accept()
@@ -279,8 +287,7 @@ def _list_rerouting_rules(answers: Answers) -> Iterator[bytes]:
     """Yield the rules that have a packet routed again, unless its first route is sure to be the right one."""
     mark_as_judged = nft.change_mark(JUDGED_MARK, is_set=True)
     yield nft.match_mark(ANSWER_MARK) + mark_as_judged + nft.accept()
-    for address in answers.own_addresses:
-        yield nft.match_source(address) + nft.accept()
+    yield nft.match_output(answers.pinned.interface) + nft.accept()
     for exemption in _list_exemptions(answers):  # the second lookup wouldn't know the user
         yield exemption + nft.accept()
     yield mark_as_judged
