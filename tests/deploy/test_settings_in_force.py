@@ -9,7 +9,7 @@ import pytest
 from tests.deploy.disks import add_network
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, main_pid, start_pair
-from tests.deploy.releases import on_each_debian
+from tests.deploy.releases import RUN, on_each_debian
 from tests.lab import until
 from tests.lab.faults import assert_reports
 from tests.lab.owner import Owner
@@ -43,7 +43,7 @@ def start(machine: Machine) -> None:
 
 
 def list_failed(machine: Machine) -> list[str]:
-    lines = machine.run_ok("systemctl", "--failed", "--plain", "--no-legend", "wesher*").splitlines()
+    lines = machine.run_ok("systemctl", "list-units", "--failed", "--plain", "--no-legend", "wesher*").splitlines()
     return [line.split()[0] for line in lines]
 
 
@@ -149,6 +149,7 @@ def test_a_damaged_key_file_fails_the_restart_and_the_node_keeps_its_key(machine
     assert_reports(machine.run_ok("wesher", "status"), Fault.BAD_KEY_FILE)
     assert machine.run_ok("wesher", "key", "show") == key
     assert key[1:].strip() not in machine.journal()
+    assert "would refuse its settings: cluster key file" in " ".join(RUN.install(machine).err.split())
 
     machine.write(KEY_FILE, key, "600")
     machine.run_ok("systemctl", "restart", "wesher")

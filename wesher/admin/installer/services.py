@@ -10,20 +10,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
+from wesher.admin.diagnosis.host.settings_file import find_mistake
 from wesher.admin.installer.layout import CURRENT
 from wesher.admin.settings.service import STOP_TIMEOUT_S, kill_if_stopping
-from wesher.common.config.changes import check_settings
 from wesher.common.host.files import read_text
 from wesher.common.host.programs import ProgramResult, find_program, run_program
 from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
-from wesher.common.service.instance import BadSettingsFile, Instance
+from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import (
-    BadEnvironmentFile,
-    NoUnit,
     has_systemd,
     is_unbooted_image,
-    read_service,
     show_unit,
 )
 
@@ -106,16 +103,8 @@ def find_mistake_in_settings(units: Iterable[str]) -> str:
     may have been edited since the start, and an older release may have overlooked a mistake."""
     enabled_units = [link.name for link in _find_boot_links("wesher*.service")]
     for unit in filter(_AGENT.fullmatch, dict.fromkeys([*units, *enabled_units])):
-        instance = Instance.of_unit(unit)
-        try:
-            instance.read_file()
-            check_settings(read_service(unit).variables)
-        except (BadSettingsFile, BadEnvironmentFile) as error:
-            return f"{unit} would refuse its settings: {error}"
-        except NoUnit:
-            continue
-        except ValueError as error:
-            return f"{unit} would not start again ({error}); correct that in {instance.settings_file}"
+        if fault := find_mistake(Instance.of_unit(unit)):
+            return f"{unit} would refuse its settings: {fault.values['mistake']}"
     return ""
 
 

@@ -14,7 +14,13 @@ from wesher.common.host.files import read_text
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import BadSettingsFile, Instance, read_env_file
 from wesher.common.service.running_helper import find_helper_service
-from wesher.common.service.systemd import BadEnvironmentFile, NoUnit, find_key_credential, has_systemd, read_service
+from wesher.common.service.systemd import (
+    BadEnvironmentFile,
+    NoUnit,
+    can_run_services,
+    find_key_credential,
+    read_service,
+)
 from wesher.common.wording.advice import update_setup
 from wesher.common.wording.faults import Diagnosis, Fault
 
@@ -60,9 +66,8 @@ def find_bad_settings_file(interface: str) -> Iterator[Diagnosis]:
     _, _, instance_name = service.partition("@")
     instance = Instance(instance_name)
 
-    # Without systemd, only `wesher service run` reads the file, and that leaves a copy of the last good one.
-    is_run_from_file = not has_systemd() and os.path.exists(instance.last_good_file)
-    if not service and not is_run_from_file:
+    # Without the units, only `wesher service run` reads the file, and that leaves a copy of the last good one.
+    if not service and (not os.path.exists(instance.last_good_file) or can_run_services()):
         return
     update_setup(service=service)
 
