@@ -11,7 +11,7 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, main_pid, start_pair
 from tests.deploy.releases import RUN, on_each_debian
 from tests.lab import until
-from tests.lab.faults import assert_reports
+from tests.lab.faults import assert_reports, expect_cause
 from tests.lab.owner import Owner
 from wesher.common.wording.faults import Fault
 
@@ -75,7 +75,7 @@ def test_a_mistake_fails_each_command_until_it_is_mended(factory: MachineFactory
     for text in (f"{BASE}WESHER_ALLOW=web*:54e2\n", NARROW.replace(BASE, "WESHER_OVERLAY_NET=10.70.0.0/16\n"), TYPO):
         machine.write(SETTINGS, text, "600")
         assert_fails_and_runs(machine, "restart")
-        assert_reports(machine.run_ok("wesher", "status"), Fault.BAD_SETTINGS_FILE)
+        assert expect_cause(Fault.BAD_SETTINGS_FILE).is_in(machine.run_ok("wesher", "status"))
         assert machine.run("wesher", "check").status != 0
         assert admits_bob(machine)
     assert "there is no setting WESHER_MUT" in machine.run_ok("systemctl", "status", "--full", "wesher")
@@ -104,7 +104,7 @@ def test_a_mistake_fails_each_command_until_it_is_mended(factory: MachineFactory
         # The corrected file still isn't in force.
         rebooted.write(SETTINGS, NARROW, "600")
         assert_fails_and_runs(rebooted, "reload")
-        assert_reports(rebooted.run_ok("wesher", "status"), Fault.SETTINGS_NOT_IN_FORCE, names="allow")
+        assert expect_cause(Fault.SETTINGS_NOT_IN_FORCE, names="allow").is_in(rebooted.run_ok("wesher", "status"))
         assert "run `systemctl restart wesher`" in " ".join(rebooted.run_ok("wesher", "status").split()).replace(
             "sudo ", ""
         )
@@ -146,7 +146,7 @@ def test_a_damaged_key_file_fails_the_restart_and_the_node_keeps_its_key(machine
     key = machine.run_ok("wesher", "key", "show")
     machine.write(KEY_FILE, key[1:], "600")
     assert_fails_and_runs(machine, "restart")
-    assert_reports(machine.run_ok("wesher", "status"), Fault.BAD_KEY_FILE)
+    assert expect_cause(Fault.BAD_KEY_FILE).is_in(machine.run_ok("wesher", "status"))
     assert machine.run_ok("wesher", "key", "show") == key
     assert key[1:].strip() not in machine.journal()
     assert "would refuse its settings: cluster key file" in " ".join(RUN.install(machine).err.split())
