@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import signal
+import socket
 from collections.abc import Callable
 
 import pytest
 
 from tests.e2e.diagnosis import findings
+from tests.e2e.test_guest_exit import connects
 from tests.e2e.test_guests import overlay_address
-from tests.lab import Lab, Node, until
+from tests.lab import Cloud, Lab, Node, make_public, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.guests import connect, look_up
 from tests.lab.mesh import await_mesh, start, status
+from tests.lab.namespaces import inside
 from tests.lab.owned_daemons import OWNED, approve, start_approved
 from tests.lab.requirements import needs_lasting_tables
 
@@ -65,6 +68,26 @@ def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_la
     server.start("gateway", "--watch")
     until(lambda: "access rules" not in str(findings(server)), 20, "the watcher has adopted the new rules")
     assert find_open_ports(laptop, server) == set()
+
+
+def test_a_rule_for_a_hub_in_a_cloud_covers_the_website_at_its_public_address(make_lab: Callable[[int], Lab]) -> None:
+    """That address is on none of its interfaces."""
+    lab = make_lab(2)
+    server, laptop = lab.nodes
+    make_public(laptop)
+    Cloud(lab, [server], hairpin=False)
+    daemon = start(server)
+    until(lambda: status(server), 10, "the node is up, without an owner yet")
+    added = server.wesher("guest", "add", "laptop", "--exit", "--endpoint", server.address)
+    daemon.signal(signal.SIGTERM)
+    daemon.wait(20)
+    start_approved(server, "--allow", "laptop:443")
+    server.wesher("gateway")
+    connect(laptop, added.stdout)
+
+    with inside(server.inside), socket.create_server(("", 443)), socket.create_server(("", 80)):
+        until(lambda: connects(laptop, server.address, 443), 10, "the laptop reaches the site")
+        assert not connects(laptop, server.address, 80)
 
 
 def test_an_ipv6_mesh_with_an_owner_takes_guests_by_hand_and_explains_their_rights(
