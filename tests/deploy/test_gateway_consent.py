@@ -79,5 +79,5 @@ def test_what_a_guest_that_was_added_by_hand_loses_is_named_too(host: Machine) -
     host.run_ok("sh", "-ec", agree)
     assert RUN.install(host).status == 0
     host.run_ok("sh", "-ec", keep)
-    rule = r"ip daddr 192\.168\.77\.2 .*445 return"
-    until(lambda: re.search(rule, host.run_ok("nft", "list", "table", "ip", "wesher")), 30, "the rule is in force")
+    rule = "dport 445 ip daddr 192.168.77.2 return"
+    until(lambda: rule in host.run_ok("nft", "list", "table", "ip", "wesher"), 30, "the rule is in force")

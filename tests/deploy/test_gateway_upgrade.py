@@ -78,8 +78,7 @@ def team(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Team]:
 
         team.run("wesher-owner init --yes gw1 hub1")
         team.check_out(team.read() + RULES)
-        team.run("wesher-owner apply --yes")
-        team.add("bob-phone", "--endpoint 192.168.77.12")
+        team.add("bob-phone", "--endpoint 192.168.77.12")  # which applies the rules too
         yield team
 
 
