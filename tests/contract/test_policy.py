@@ -79,10 +79,11 @@ class Probe(NamedTuple):
     address: Address
     port: int
     protocol: int
+    is_to_gateway: bool
 
     def is_within(self, grant: Grant) -> bool:
         destination = grant.target.destination
-        is_there = destination is None or self.address in destination
+        is_there = self.is_to_gateway if destination is None else self.address in destination
         return matches(grant.names, self.name) and is_there and covers(grant, self.port, self.protocol)
 
 
@@ -94,10 +95,11 @@ class Gateway:
         self._table = KernelTable(node, stack, overlay[1])
         self._nodes = {name: overlay[number] for number, name in enumerate((*LISTED, *UNLISTED), 10)}
         targets = (overlay[1], subnet[5], subnet[127], subnet[128])
-        self.probes = [Probe(*one) for one in product(self._nodes, targets, PORTS, PROTOCOLS)]
+        self.probes = [Probe(*one, one[1] == overlay[1]) for one in product(self._nodes, targets, PORTS, PROTOCOLS)]
 
     def parse(self, allow: Sequence[str], assertion: str = "") -> MeshFile:
-        return parse_mesh_file(f"{self._head}[gw]\nallow = {json.dumps(allow)}\n{assertion}".encode())
+        section = f'[gw]\nroutes = "{self._subnet}"\nallow = {json.dumps(allow)}\n{assertion}'
+        return parse_mesh_file(f"{self._head}{section}".encode())
 
     def draw_rule(self, rng: Random) -> str:
         part = rng.choice((self._subnet, *self._subnet.subnets(), self._subnet[5]))
@@ -142,8 +144,10 @@ def check_assertions(gateway: Gateway, allow: Sequence[str], text: str, passing:
     """Return whether `text` holds as must-allow and as must-deny, and check both against the `passing` probes."""
     (assertion,) = gateway.parse([text]).select_policy("gw").grants
     results = [probe in passing for probe in gateway.probes if probe.is_within(assertion)]
+    # Without a destination, must-deny is about the subnet too.
+    is_reached = any(probe._replace(is_to_gateway=True).is_within(assertion) for probe in passing)
     outcome = (holds(gateway, allow, f'must-allow = ["{text}"]'), holds(gateway, allow, f'must-deny = ["{text}"]'))
-    assert outcome == (all(results), not any(results)), (allow, text)
+    assert outcome == (all(results), not is_reached), (allow, text)
     return outcome
 
 
@@ -168,7 +172,7 @@ def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway)
         assert opened <= planned <= passing, allow
         for gain in gains:
             for name in gain.names:
-                new_ports = {probe[2:] for probe in opened if probe.is_within(gain.with_names([name]))}
+                new_ports = {probe[2:4] for probe in opened if probe.is_within(gain.with_names([name]))}
                 assert new_ports == {port for port in product(PORTS, PROTOCOLS) if covers(gain, *port)}, (
                     old_policy,
                     gain,
