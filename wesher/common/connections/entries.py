@@ -240,7 +240,7 @@ class SearchRecord:
 class Excerpt:
     """The entries that a search has found, each in the order of time. Apart from the `gaps`, it is complete.
 
-    `routed_since` is None if the node keeps no record, and `surroundings` also if it runs version 1.0.0.
+    `routed_since` is None if the node keeps no record, and so is `surroundings`, which version 1.0.0 lacks too.
     """
 
     connections: tuple[Connection, ...] = ()

@@ -49,7 +49,7 @@ _REASONS: Final = {
     "unrouted": "it admitted no guest of a hub and didn't see their attempts, but no admitted connection is missing",
     "former": "it has left the mesh, and its record with it",
     "forgotten": "a node may have left the mesh with its record, and no other remembers who was in it then",
-    "detour": "its addresses outside the mesh are unknown, and a gateway or an exit may have led there",
+    "detour": "a gateway or an exit may have reached it at an address that isn't on record",
     "masquerade": "the source may have gone under the name of its hub or gateway; ask for that",
     "old": "its wesher is too old to keep a record",
 }
