@@ -31,10 +31,10 @@ class Hub:
         (self._laptop,) = lab.nodes
         self.install(version)
         plug_in(machine, lab, "port100")
-        machine.run_ok("wesher", "set", f"owner={Owner().option}", "allow=laptop:1000-2000")
         machine.run_ok("systemctl", "enable", "--now", "wesher")
-        self._address = until(lambda: status(machine)["node"]["overlay_addr"], 30, "it has an address")
         connect(self._laptop, machine.run_ok("wesher", "guest", "add", "--endpoint", ADDRESS, "laptop"))
+        machine.run_ok("wesher", "set", "--force", f"owner={Owner().option}", "allow=laptop:1000-2000")
+        self._address = until(lambda: status(machine)["node"]["overlay_addr"], 30, "it has an address")
         until(lambda: self._laptop.ping(self._address), 30, "the guest is connected")
 
     def install(self, version: str) -> None:
