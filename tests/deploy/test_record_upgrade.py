@@ -34,7 +34,8 @@ class Hub:
         machine.run_ok("systemctl", "enable", "--now", "wesher")
         connect(self._laptop, machine.run_ok("wesher", "guest", "add", "--endpoint", ADDRESS, "laptop"))
         machine.run_ok("wesher", "set", "--force", f"owner={Owner().option}", "allow=laptop:1000-2000")
-        self._address = until(lambda: status(machine)["node"]["overlay_addr"], 30, "it has an address")
+        until(lambda: status(machine)["node"]["overlay_addr"], 30, "it has an address")
+        self._address: str = status(machine)["node"]["overlay_addr"]
         until(lambda: self._laptop.ping(self._address), 30, "the guest is connected")
 
     def install(self, version: str) -> None:

@@ -103,7 +103,7 @@ def test_only_the_gaps_of_a_gateway_to_the_node_count(desk: Desk, hosts: list[Fa
 
 def test_a_gateway_that_cannot_be_asked_is_a_gap_and_any_other_node_is_not(desk: Desk, hosts: list[FakeHost]) -> None:
     _, gw1, web1 = hosts
-    desk.append(f'["gw*"]\nroutes = ["{OFFICE}"]')
+    desk.append(f'["gw*"]\nroutes = ["{OFFICE}"]\n["web*"]\naccept-routes = ["{OFFICE}"]')
     web1.faults[""] = lambda: TIMED_OUT
     assert (ask(desk, "--to db1"), desk.run("connections --to db1").status) == (([], set()), 0)
     gw1.faults[""] = lambda: TIMED_OUT

@@ -42,7 +42,7 @@ class Detours:
 
     def list_subnets(self, name: str, excerpt: Excerpt) -> list[Network]:
         """Return the subnets for which a node is a gateway, or has been by its `excerpt`."""
-        subnets = list(self.file.select_subnets(name))
+        subnets = self.file.select_written(name).list_subnets("routes")
         if name in self.facts:
             subnets += self.facts[name].saved_settings.list_subnets("routes")
         if name in self.members:

@@ -81,13 +81,14 @@ def list_former_nodes(
             continue
 
         # Any other node matters if it may have been a gateway or a hub. Only for a few days do the agents remember.
+        has_routes = bool(file.select_written(name).list_subnets("routes"))
         if holder is not None:
             may_have_forwarded = False
         elif address in revoked:
-            may_have_forwarded = bool(revoked[address].subnets or file.select_subnets(name))
+            may_have_forwarded = has_routes or bool(revoked[address].subnets)
         else:
             is_instance = any(address in token.addresses for token in tokens)
-            may_have_forwarded = not is_instance or bool(file.select_subnets(name))
+            may_have_forwarded = has_routes or not is_instance
         if matches(targets, name) or may_have_forwarded:
             yield name, Gap(first=max(first, question.since), last=min(last, now), reason="former")
 
