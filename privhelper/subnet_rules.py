@@ -145,6 +145,7 @@ def list_rules(
             rules += _exempt_wesher(to_lan, pinned.wireguard_port, agent_uid)
 
         rules.append(Rule(subnet, SUBNET_TABLE, _JUDGED, mark=JUDGED_MARK))
+        rules.append(Rule(subnet, SUBNET_TABLE, _JUDGED, destination_ports=_DNS_PORTS))  # the firewall leaves it to us
         if not attachments:  # a guest can call a gateway at its address in the office
             for office in pinned.advertised:
                 if office.version == subnet.version and not office.overlaps(subnet):

@@ -123,6 +123,13 @@ class Scene:
             opened.bind((address, port))
         return opened
 
+    def open_as_resolved(self, link: str) -> socket.socket:
+        """Return a socket that is tied to `link` as systemd-resolved does it, with IP_UNICAST_IF or its twin."""
+        opened = self.open(self.host, UDP)
+        level, option = (socket.IPPROTO_IP, 50) if self.version == 4 else (socket.IPPROTO_IPV6, 76)
+        opened.setsockopt(level, option, socket.if_nametoindex(link).to_bytes(4))
+        return opened
+
     def is_answered(
         self,
         caller: Namespaces,
@@ -185,6 +192,7 @@ class Scene:
             "plain UDP": (self.host, UDP, "", 0, 514),
             "plain TCP": (self.host, TCP, "", 0, 445),
             "DNS": (self.host, UDP, "", 0, 53),
+            "DNS from the LAN's address": (self.host, UDP, self.lan_address, 0, 53),
             "SIP from the LAN's address": (self.host, UDP, self.lan_address, 5060, 5060),
             "SIP over TCP": (self.host, TCP, self.lan_address, 5060, 5060),
             "RTP": (self.host, UDP, "", 4000, 40000),

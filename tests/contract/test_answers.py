@@ -47,6 +47,12 @@ def test_a_socket_that_is_bound_to_the_lans_interface_reaches_nobody(scene: Scen
     assert scene.find_receivers(scene.open(scene.host, kind, device="lan"), 5060) <= {"office"}
 
 
+@pytest.mark.parametrize("scene", [4], indirect=True)
+def test_systemd_resolved_reaches_the_server_of_the_lans_lease(scene: Scene) -> None:
+    scene.start()
+    assert scene.find_receivers(scene.open_as_resolved("lan"), 53) == {"neighbour"}
+
+
 @pytest.mark.parametrize("prefix_change", [0, -8], ids=["same network", "wider network"])
 @pytest.mark.parametrize("ports", [(0, 22), (5060, 5060), (800, 2049), (0, 60001)], ids=str)
 def test_the_host_answers_on_each_of_its_networks(scene: Scene, ports: tuple[int, int], prefix_change: int) -> None:

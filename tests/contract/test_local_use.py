@@ -57,6 +57,14 @@ def test_it_survives_a_flush_and_leaves_a_split_domains_queries_in_the_tunnel(
     assert find_receivers(scene) == {"office"}
 
 
+def test_a_stopped_node_keeps_the_queries_that_are_tied_to_the_placeholder(scene: Scene, watchers: list[int]) -> None:
+    """The kernel forgets that tie if the firewall has the packet routed again."""
+    scene.stop()
+    scene.host.ip("link add holder type veth peer name far", "link set far up", "link set holder up arp off")
+    begin_use([scene.subnet], 600)
+    assert scene.find_receivers(scene.open_as_resolved("holder"), 53) == set()
+
+
 def test_an_address_behind_the_local_router_can_be_used(scene: Scene, watchers: list[int]) -> None:
     scene.host.ip("link delete lan")
     with pytest.raises(CommandError, match="not on a network of this host"):

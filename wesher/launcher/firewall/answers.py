@@ -288,7 +288,8 @@ def _list_rerouting_rules(answers: Answers) -> Iterator[bytes]:
     mark_as_judged = nft.change_mark(JUDGED_MARK, is_set=True)
     yield nft.match_mark(ANSWER_MARK) + mark_as_judged + nft.accept()
     yield nft.match_output(answers.pinned.interface) + nft.accept()
-    for exemption in _list_exemptions(answers):  # the second lookup wouldn't know the user
+    # A second lookup would know neither the user, nor the interface to which systemd-resolved has tied a query.
+    for exemption in _list_exemptions(answers):
         yield exemption + nft.accept()
     yield mark_as_judged
 
@@ -303,17 +304,16 @@ def _list_leak_rules(answers: Answers) -> Iterator[bytes]:
     for exemption in _list_exemptions(answers):
         yield exemption + nft.accept()
 
-    # Only the helper knows the present resolvers, and which bridges are those of containers.
-    for protocol in (IPPROTO_UDP, IPPROTO_TCP):
-        yield nft.match_ports(protocol, DNS_PORT, DNS_PORT) + nft.accept()
-    yield nft.match_output_kind("bridge") + nft.accept()
-
+    yield nft.match_output_kind("bridge") + nft.accept()  # only the helper knows which are those of containers
     yield nft.match_family(_FAMILIES[4]) + nft.match_unless_unicast() + nft.accept()  # the LAN's broadcast address
     yield nft.count_and_drop()
 
 
 def _list_exemptions(answers: Answers) -> Iterator[bytes]:
-    """Yield the conditions for the packets of wesher, DHCP and neighbour discovery."""
+    """Yield the conditions for the packets that are left to the routing rules: those of wesher, DHCP and neighbour
+    discovery, and DNS queries, because only the helper knows the present resolvers."""
+    for protocol in (IPPROTO_UDP, IPPROTO_TCP):
+        yield nft.match_ports(protocol, DNS_PORT, DNS_PORT)
     if answers.agent_uid is not None:
         for is_protocol in (_IS_TCP, _IS_UDP):
             yield is_protocol + nft.match_user(answers.agent_uid)
