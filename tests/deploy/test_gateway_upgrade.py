@@ -78,7 +78,8 @@ def team(factory: MachineFactory, upgrade_releases: Path) -> Iterator[Team]:
 
         team.run("wesher-owner init --yes gw1 hub1")
         team.check_out(team.read() + RULES)
-        team.add("bob-phone", "--endpoint 192.168.77.12")  # which applies the rules too
+        team.run("wesher-owner apply --yes")
+        team.add("bob-phone", "--endpoint 192.168.77.12")
         yield team
 
 
