@@ -7,18 +7,26 @@ A managed line ends with a banner that names the interface. The Go wesher writes
 Each *further name* of an address has such a line too, so that it can change without touching another. Those lines come
 last, because a reverse lookup takes the first one for the address.
 
-Resolvers read the file at any time and take no lock, and the helper may be killed at any time. So every single write
-has to leave a file that is correct, and these are the means:
+The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
+would let the helper's user replace any file there. All other lines are the operator's, and we never touch them.
+
+The helper may be killed at any time, so every single write has to leave a file that is correct:
 
     - The first byte of a line serves as its switch: overwriting it with `#` *disables* the line. A single byte can't be
       half written, and needs neither a lock nor disk space.
-    - New lines are written as comments, and then enabled.
-    - A run of our disabled lines is a *gap*. Cutting one out moves the later lines, so in all but the smallest files,
-      it stays for new lines to fill, unless it is at the very end.
+    - New lines are written as comments, over a *gap* of our disabled lines, and then enabled.
 
-The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
-would let the helper's user replace any file there. All other lines are the operator's, and we never touch them while
-we have names there. When the last ones go for good, any lines after them are moved up to close the gap.
+Resolvers take no lock, and read the file in pieces, between which it may change any number of times. A *seam* is an
+offset at which a piece can end (`list_seams`). If a line with a seam in it ever changed, a resolver could join one
+line's address to another's name, or lose the first digits of an address. So:
+
+    - No line ever moves.
+    - A gap ends at every seam. A line that has a seam in it is never overwritten, and no new name gets such a line.
+    - The end of the file is a seam too, from which a resolver counts its further pieces. So the file only grows by
+      empty *room* that ends at a seam. If another program has chosen the end, a MARK records it.
+
+Linux doesn't make even one read atomic. So a line rests until the next change before it is overwritten, and no address
+is written across the former start of a line. One change is then safe for a reader that pauses at any byte.
 """
 
 import errno
@@ -27,9 +35,12 @@ import os
 import re
 import struct
 import time
-from collections.abc import Collection, Iterator, Mapping, Set
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache
+from itertools import pairwise
 from typing import Final
 
 from privhelper.addressing import Address
@@ -43,9 +54,21 @@ _OPERATORS_LINE: Final = re.compile(rb"(?m)^(?!.*(?:%s[^\0- ]+|%s)[^\S\n]*$)(?:.
 MAX_FILE: Final = 8 * 1024 * 1024
 """In bytes. Resolvers read the whole file for every lookup, so real hosts files are much smaller."""
 
-ONE_READ_BYTES: Final = 1024
-"""musl reads this much at a time, and glibc four times as much. If a line moved between two reads, a resolver could
-miss it, or join its name to another line's address."""
+READ_BYTES: Final = 1024
+"""musl reads this much at a time (BUFSIZ), and glibc a multiple of it, the file system's block size."""
+
+GO_BUFFER_BYTES: Final = 64 * 1024
+"""Go keeps an incomplete line in its buffer, and reads as much as fits after it (`readLine` in net/parse.go)."""
+
+MARK: Final = b"# names, and room for more "
+"""Starts the line that we append first if another program has written the end of the file."""
+
+_MARK_LINE: Final = re.compile(rb"(?m)^%s%s" % (MARK, BANNER))  # of any instance
+
+_ROOM_LINE_BYTES: Final = 200
+"""Room is divided into lines, because glibc fails a lookup if even a comment is longer than the caller's buffer."""
+
+_MAX_ADDRESS_CHARS: Final = 45  # INET6_ADDRSTRLEN, without the NUL
 
 LOCK_TIMEOUT_S: Final = 1.0
 """Any local user can lock a readable file, and must not be able to stall the helper that way."""
@@ -58,25 +81,48 @@ def make_banner(interface: str) -> bytes:
     return BANNER + interface.encode("ascii")
 
 
-@lru_cache(maxsize=1)
-def _scan_operators_lines(content: bytes) -> tuple[list[bytes], int]:
-    """Return the operator's lines, and where the last one ends. This is the slowest part of a write."""
-    matches = list(_OPERATORS_LINE.finditer(content))
-    lines = [match.group() for match in matches]
-    end = matches[-1].end() if matches else 0
-    return lines, end
+def list_seams(content: bytes, until: int) -> list[int]:
+    """Return the offsets below `until` at which a resolver's read can end, in order. That covers every resolver that
+    has opened the file since another program last wrote to it."""
+    seams = _find_regular_seams(content, until)
+    seam = GO_BUFFER_BYTES
+    while seam < until:
+        seams.add(seam)
+        line_start = content.rfind(b"\n", seam - GO_BUFFER_BYTES, seam) + 1
+        seam = (line_start or seam) + GO_BUFFER_BYTES  # Go gives up at a line that fills its buffer
+    return sorted(seams)
+
+
+def _find_regular_seams(content: bytes, until: int) -> set[int]:
+    """Return the seams at which the file may end: those that are whole reads away from its start, or from a MARK."""
+    seams = set(range(0, until, READ_BYTES))
+    former_ends = [mark.start() for mark in _MARK_LINE.finditer(content) if mark.start() not in seams]
+    for former_end, next_end in pairwise([*former_ends, until]):
+        seams.update(range(former_end, next_end, READ_BYTES))
+    return seams
+
+
+def _find_next_seam(seams: Sequence[int], offset: int) -> int:
+    return seams[bisect_right(seams, offset)]
 
 
 @lru_cache(maxsize=1)
 def parse_names(content: bytes) -> frozenset[str]:
     """Return the names in the operator's lines of a hosts file, in lower case."""
-    lines, _ = _scan_operators_lines(content)
     names: set[str] = set()
-    for line in lines:
+    for line in _OPERATORS_LINE.findall(content):
         entry, _, _ = line.partition(b"#")
         fields = entry.replace(b"\0", b" ").split()  # C programs stop at a NUL and others don't, so count both sides
         names.update(field.decode("ascii", "replace").lower() for field in fields[1:])
     return frozenset(names)
+
+
+@dataclass
+class _Gap:
+    """The part of a gap that is still free. It consists of whole disabled lines."""
+
+    start: int
+    end: int
 
 
 class HostsFile:
@@ -93,7 +139,8 @@ class HostsFile:
 
         our_line = rb".*%s[^\S\n]*$\n?" % re.escape(banner)
         self._enabled_line = re.compile(rb"(?m)^(?!#)" + our_line)
-        self._gap = re.compile(rb"(?m)(?:^(?=#)%s)+" % our_line)  # one or more disabled lines
+        self._disabled_line = re.compile(rb"(?m)^(?=#)" + our_line)
+        self._resting: set[int] = set()  # the offsets of the lines that the current change has disabled
 
         full_name = host_name.lower()
         short_name, _, _ = full_name.partition(".")
@@ -109,7 +156,8 @@ class HostsFile:
         """Make `names` and the `further` ones our only lines, and return whether one of `names` had to be added.
         A missing further name is no sign of another program, because our own starts and stops leave some out.
 
-        `at_exit` marks the last write, which waits for the disk. If it leaves no names, it may move other lines.
+        `at_exit` marks the last write, which waits for the disk. If it leaves no names, it also removes our lines
+        from the end of the file. Only root removes those in other places (wesher/launcher/hosts_cleanup.py).
 
         Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
         """
@@ -134,13 +182,14 @@ class HostsFile:
             if not may_go_on:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-            # A resolver can miss a line that moves, and would then ask the DNS for the node's name.
-            self._cut_out_disabled(may_move_all=at_exit and not wanted_lines)
-            self._add_lines(missing_lines & first_lines)
-            self._add_lines(missing_lines - first_lines, after=first_lines)
+            if at_exit and not wanted_lines:
+                self._give_back_room()
+            self._erase_disabled_names()
+            self._add_lines([*sorted(missing_lines & first_lines), *sorted(missing_lines - first_lines)])
             if wanted_lines:
-                self._append(b"", sync=False)  # ends the last line, if an editor or a crash has left it open
+                self._append(b"")  # ends the last line, if an editor or a crash has left it open
         finally:
+            self._resting.clear()
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
                 os.fsync(self._fd)
@@ -149,7 +198,7 @@ class HostsFile:
     def disable(self, address: Address, *, except_for: Collection[str] = ()) -> None:
         """Disable our lines for `address`, except those with the names in `except_for`."""
         for offset in self.find_lines(address, except_for=except_for):
-            self._pwrite(b"#", offset)
+            self._disable_line(offset)
 
     def find_lines(self, address: Address, *, except_for: Collection[str]) -> Iterator[int]:
         """Yield the offsets of our enabled lines for `address`, except those with the names in `except_for`."""
@@ -195,165 +244,142 @@ class HostsFile:
             if line.group() in missing_lines:
                 missing_lines.remove(line.group())
             else:
-                self._pwrite(b"#", line.start())
+                self._disable_line(line.start())
         return missing_lines
 
-    def _cut_out_disabled(self, *, may_move_all: bool) -> None:
-        """Remove the gaps (runs of our disabled lines) that may be removed now. A resolver that reads the file in the
-        meantime still finds every other line intact."""
+    def _disable_line(self, offset: int) -> None:
+        self._pwrite(b"#", offset)
+        self._resting.add(offset)
+
+    def _erase_disabled_names(self) -> None:
+        """Overwrite the address and name in our disabled lines, so that nobody who searches the file finds them.
+
+        With `#` or white space, a reader in the middle of `db10` would be left with `db1`. No name contains a `*`.
+        """
         content = self._read()
-        first_gap = self._find_first_removable_gap(content, may_move_all=may_move_all)
-        if first_gap is None:
-            return
-        if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
-            return
+        seams = list_seams(content, len(content) + READ_BYTES + 1)
+        for line in self._disabled_line.finditer(content):
+            entry, _, _ = line.group()[1:].partition(b"#")
+            if b"\t" in entry and _find_next_seam(seams, line.start()) >= line.end():
+                self._pwrite(b"*" * len(entry), line.start() + 1)
 
-        # The tail is everything from that gap to the end of the file. All the gaps in it go, and its other lines stay.
-        tail_start = first_gap.start()
-        remaining_lines = self._gap.sub(b"", content[tail_start:])
-        if remaining_lines:
-            self._replace_tail(tail_start, remaining_lines, sync=may_move_all)
-        else:
-            self._cut_off(tail_start, len(content))
+    def _give_back_room(self) -> None:
+        """Cut the file off at its last MARK, if only our disabled lines follow. The end is then a seam again.
 
-    def _cut_off(self, start: int, end: int) -> None:
-        """Remove the bytes from `start` to `end`, which was the end of the file, but keep whatever another program has
-        appended in the meantime."""
-        appended = os.pread(self._fd, MAX_FILE, end)
-        self._write_lines(appended, start, sync=False)
-        os.ftruncate(self._fd, start + len(appended))
-
-    def _find_first_removable_gap(self, content: bytes, *, may_move_all: bool) -> re.Match[bytes] | None:
-        """Return the first gap (a run of our disabled lines) that may be cut out now, or None if there is none.
-
-        Cutting out a gap moves all the lines after it, so the answer depends on which lines may move.
+        Lines before a MARK have to stay, even if they are ours: an earlier release has put names across seams.
         """
-        if may_move_all:
-            return self._gap.search(content)
+        content = self._read()
+        mark = content.rfind(MARK + self._line_end)
+        if mark < 0 or not _MARK_LINE.match(content, mark) or self._disabled_line.sub(b"", content[mark:]):
+            return
+        if os.fstat(self._fd).st_size == len(content):  # or another program has just written: `echo >>` takes no lock
+            os.ftruncate(self._fd, mark)
 
-        # Otherwise, the operator's lines must stay in place.
-        gaps = self._list_gaps_after_operators_lines(content)
-        if not gaps:
-            return None
-        first_gap = gaps[0]
-        last_gap = gaps[-1]
+    def _add_lines(self, lines: list[bytes]) -> None:
+        """Write `lines` into gaps, and append room as long as some fit nowhere."""
+        start = 0
+        while lines := self._fill_gaps(lines, start):
+            start = os.fstat(self._fd).st_size
+            self._append_room(sum(map(len, lines)))
 
-        # Our own lines may move if resolvers read the file in one go, even while it holds a temporary copy of them.
-        estimated_copy_bytes = len(content) - first_gap.start()
-        peak_file_bytes = len(content) + estimated_copy_bytes
-        if peak_file_bytes <= ONE_READ_BYTES:
-            return first_gap
-
-        # In a larger file, no line may move, so a gap can go only if it is at the very end.
-        if last_gap.end() == len(content):
-            return last_gap
-        return None
-
-    def _replace_tail(self, tail_start: int, lines: bytes, *, sync: bool) -> None:
-        """Replace the tail of the file, from `tail_start` on, with `lines`, the part of the tail that is to stay.
-
-        The names in `lines` must resolve at all times, so a temporary copy of them is kept at the end of the file.
-        The comments show the file from `tail_start` on, after each step. BANNER marks a line as ours.
-        """
-        # old tail | BANNER | copy of lines
-        banner_and_copy = self._line_end + lines
-        file_end = self._append(banner_and_copy, sync=sync)
-        old_tail_end = file_end - len(banner_and_copy)
-
-        # ######## | BANNER | copy of lines    (the old tail is now one disabled line of ours, safe to overwrite)
-        self._pwrite(b"#" * (old_tail_end - tail_start), tail_start)
-
-        # lines ## | BANNER | copy of lines
-        self._write_lines(lines, tail_start, sync=sync)
-
-        # lines
-        self._cut_off(tail_start + len(lines), file_end)
-
-    def _add_lines(self, lines: Set[bytes], after: Set[bytes] = frozenset()) -> None:
-        """Write `lines` over disabled ones where they fit, and append the others. All come `after` those lines."""
-        unplaced_lines = self._fill_gaps(lines, after)
-        if unplaced_lines:
-            self._append(b"".join(unplaced_lines), sync=False)
-
-    def _fill_gaps(self, lines: Set[bytes], after: Set[bytes]) -> list[bytes]:
-        """Write `lines` over disabled ones, and return those that fit nowhere."""
+    def _fill_gaps(self, lines: list[bytes], start: int) -> list[bytes]:
+        """Write `lines` into the gaps from `start` on, each after the first for its address. Return those that fit
+        nowhere."""
         if not lines:
             return []
 
         content = self._read()
-        start = max((line.end() for line in self._enabled_line.finditer(content) if line.group() in after), default=0)
-
-        unplaced_lines = sorted(lines)
-        for gap in self._list_gaps_after_operators_lines(content):
-            is_intact = gap.group().endswith(self._line_end)  # an editor may have added white space, or removed the LF
-            if is_intact and gap.start() >= start:
-                unplaced_lines = self._fill_gap(gap, unplaced_lines)
-        return unplaced_lines
-
-    def _fill_gap(self, gap: re.Match[bytes], lines: list[bytes]) -> list[bytes]:
-        """Write as many of `lines` as fit over `gap`, a run of our disabled lines, and return those that don't fit.
-
-        We recognise our lines by the banner at their end (`_line_end`). Any unused rest of the gap must remain ours.
-        So a line fits if it either uses up the gap exactly, or ends before the gap's last banner.
-        """
-        content = gap.string  # the whole file
-        last_banner_at = gap.end() - len(self._line_end)
+        gaps = [gap for gap in self._list_gaps(content) if gap.start >= start]
+        first_offsets: dict[bytes, int] = {}  # by address
+        for enabled_line in self._enabled_line.finditer(content):
+            first_offsets.setdefault(enabled_line.group().partition(b"\t")[0], enabled_line.start())
 
         unplaced_lines = []
-        write_at = gap.start()
         for line in lines:
-            line_ends_at = write_at + len(line)
-            uses_up_gap = line_ends_at == gap.end()
-            spares_last_banner = line_ends_at <= last_banner_at
-            if uses_up_gap:
-                self._blank_and_write(line, write_at, blank_until=last_banner_at)
-                write_at = line_ends_at
-            elif spares_last_banner:
-                # The new line may cover only part of an old one. Blank the old one's rest, so that it stays a comment.
-                next_banner_at = content.index(self._line_end, line_ends_at)
-                self._blank_and_write(line, write_at, blank_until=next_banner_at)
-                write_at = line_ends_at
-            else:
+            address, _, _ = line.partition(b"\t")
+            earliest = first_offsets.get(address, 0)
+            gap = next((gap for gap in gaps if gap.start >= earliest and self._fits(line, gap)), None)
+            if gap is None:
                 unplaced_lines.append(line)
+                first_offsets.setdefault(address, len(content))
+                continue
+            first_offsets.setdefault(address, gap.start)
+
+            # The line may end in the middle of an old one, whose remainder has to be a comment by then.
+            line_ends_at = gap.start + len(line)
+            next_banner_at = content.index(self._line_end, min(line_ends_at, gap.end - len(self._line_end)))
+            self._pwrite(b"#" * (next_banner_at - gap.start), gap.start)
+            self._write_lines(line, gap.start)
+
+            # A reader who has just seen an old line break would take the rest of the next address for a whole one.
+            gap.start = line_ends_at
+            if line_ends_at < gap.end and b"\n" in content[line_ends_at : line_ends_at + _MAX_ADDRESS_CHARS]:
+                gap.start = next_banner_at + len(self._line_end)
+            if gap.end - gap.start <= len(self._line_end):
+                gaps.remove(gap)
         return unplaced_lines
 
-    def _blank_and_write(self, line: bytes, start: int, *, blank_until: int) -> None:
-        """Fill a gap with `#` from `start` to the offset `blank_until`, and then write `line` at `start`.
+    def _fits(self, line: bytes, gap: _Gap) -> bool:
+        """Return whether `line` uses up the gap exactly, or spares the banner by which we recognise the rest."""
+        spare_bytes = gap.end - gap.start - len(line)
+        return spare_bytes == 0 or spare_bytes >= len(self._line_end)
 
-        The new line may end in the middle of an old one, whose remainder would then be read as a line of its own. The
-        `#` makes that remainder a comment. Don't blank the whole gap: that could make a line of 64 KiB, after which
-        Go's resolver reads nothing more.
-        """
-        self._pwrite(b"#" * (blank_until - start), start)
-        self._write_lines(line, start, sync=False)
+    def _list_gaps(self, content: bytes) -> list[_Gap]:
+        """Return the runs of our disabled lines that may be overwritten now. None has a seam in it."""
+        seams = list_seams(content, len(content) + READ_BYTES + 1)
 
-    def _list_gaps_after_operators_lines(self, content: bytes) -> list[re.Match[bytes]]:
-        _, operators_end = _scan_operators_lines(content)
-        return list(self._gap.finditer(content, operators_end))
+        gaps: list[_Gap] = []
+        for line in self._disabled_line.finditer(content):
+            is_intact = line.group().endswith(self._line_end)  # an editor may have added white space, or removed the LF
+            is_needed = line.group().startswith(MARK) or line.start() in self._resting
+            if not is_intact or is_needed or _find_next_seam(seams, line.start()) < line.end():
+                continue
+            if gaps and gaps[-1].end == line.start() and _find_next_seam(seams, gaps[-1].start) >= line.end():
+                gaps[-1].end = line.end()
+            else:
+                gaps.append(_Gap(line.start(), line.end()))
+        return gaps
 
-    def _append(self, lines: bytes, *, sync: bool) -> int:
-        """Append all of `lines`, or none if the disk is full. Return the offset of their end."""
+    def _append_room(self, wanted_bytes: int) -> None:
+        """Append disabled lines that end at the seams wherever they can. Large amounts take several calls, because each
+        of Go's seams depends on the line at the one before."""
+        self._append(b"")
+        content = self._read()
+
+        room = b""
+        if not content.endswith(self._line_end) or len(content) not in _find_regular_seams(content, len(content) + 1):
+            room = MARK + self._line_end
+        end = len(content) + len(room)
+        wanted_end = end + min(wanted_bytes, GO_BUFFER_BYTES // 2)
+        seams = list_seams(content + room, wanted_end + GO_BUFFER_BYTES)
+        possible_ends = _find_regular_seams(content + room, wanted_end + GO_BUFFER_BYTES)
+
+        while end < wanted_end or end not in possible_ends:
+            line_bytes = max(_find_next_seam(seams, end) - end, len(self._line_end))
+            if line_bytes >= _ROOM_LINE_BYTES + len(self._line_end):
+                line_bytes = _ROOM_LINE_BYTES
+            room += self._line_end.rjust(line_bytes, b"#")
+            end += line_bytes
+        self._append(room)
+
+    def _append(self, lines: bytes) -> None:
+        """End the last line if it is open, and append all of `lines`, or nothing if the disk is full."""
         content = self._read()
         is_last_line_open = bool(content) and not content.endswith(b"\n")
         line_break = b"\n" if is_last_line_open else b""
-        start = len(content) + len(line_break)
-
         try:
             self._pwrite(line_break, len(content))
-            self._write_lines(lines, start, sync=sync)
+            self._write_lines(lines, len(content) + len(line_break))
         except OSError:
             os.ftruncate(self._fd, len(content))
             raise
-        return start + len(lines)
 
-    def _write_lines(self, lines: bytes, offset: int, *, sync: bool) -> None:
-        """Write `lines` as comments, and then enable each one. With `sync`, wait until they are on disk."""
+    def _write_lines(self, lines: bytes, offset: int) -> None:
+        """Write `lines` as comments, and then enable each one."""
         disabled_lines = re.sub(rb"(?m)^.", b"#", lines)
         self._pwrite(disabled_lines, offset)
         for first_byte in re.finditer(rb"(?m)^[^\n#]", lines):
             self._pwrite(first_byte.group(), offset + first_byte.start())
-        if sync:
-            os.fsync(self._fd)
 
     def _read(self) -> bytes:
         """Return the whole file. Raises OSError (EFBIG) if it is larger than MAX_FILE."""

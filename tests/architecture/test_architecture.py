@@ -71,7 +71,7 @@ HELPER_IO = {  # the helper's modules that may import each of these; all but the
     "fcntl": {"hosts"},
 }
 HELPER_MAY_IMPORT = frozenset(  # in addition to its own modules; a longer list must be a decision
-    "collections contextlib copy ctypes dataclasses enum errno fcntl functools ipaddress itertools json nacl os "
+    "bisect collections contextlib copy ctypes dataclasses enum errno fcntl functools ipaddress itertools json nacl os "
     "prctl re select signal socket struct sys time traceback typing".split()
 )
 

@@ -18,11 +18,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Final
 
-from privhelper.hosts import MAX_FILE, HostsFile
+from privhelper.hosts import MAX_FILE
 from privhelper.options import Pinned
 from wesher.common.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
 from wesher.common.output import messages
 from wesher.common.output.messages import explain_open_error
+from wesher.launcher.hosts_cleanup import RetiredLines
 from wesher.launcher.spawn import LaunchError
 
 _LEGACY_FILE_NAME: Final = "state.json"  # the Go wesher 0.2.6's, which wesher/agent/state.py falls back to
@@ -325,4 +326,4 @@ def remove_names(path: str, banner: bytes) -> None:
         return
 
     with open(path, "r+b") as file:
-        HostsFile(file.fileno(), path, banner).write({}, at_exit=True)
+        RetiredLines(file.fileno(), path, banner).remove()

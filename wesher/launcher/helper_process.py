@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 
 from privhelper.configuration import CONFIGURATION_FD, Configuration
 from privhelper.host_networks import ALIAS
-from privhelper.hosts import OLD_BANNER, HostsFile
+from privhelper.hosts import OLD_BANNER
 from privhelper.log import Log
 from privhelper.netlink import Netlink
 from privhelper.options import Pinned
@@ -37,6 +37,7 @@ from wesher.common.service.running_helper import RELOAD_ID, find_own_service, pu
 from wesher.launcher import reload, spawn
 from wesher.launcher.firewall.guard import Guard
 from wesher.launcher.firewall.tables import Firewall
+from wesher.launcher.hosts_cleanup import RetiredLines
 from wesher.launcher.keys import NodeKeys
 from wesher.launcher.name_removals import open_removals
 from wesher.launcher.sandbox.egress import Egress
@@ -342,7 +343,7 @@ def _remove_go_wesher_names(hosts_fd: int, path: str) -> None:
     has no other mesh that they could belong to."""
     with suppress(OSError):  # the agent reports a hosts file that can't be written
         if OLD_BANNER in os.pread(hosts_fd, os.fstat(hosts_fd).st_size, 0):
-            HostsFile(hosts_fd, path, OLD_BANNER).write({}, at_exit=True)
+            RetiredLines(hosts_fd, path, OLD_BANNER).remove()
 
 
 def encode_greeting(

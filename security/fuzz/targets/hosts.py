@@ -17,6 +17,7 @@ from tempfile import NamedTemporaryFile, _TemporaryFileWrapper
 from typing import Final
 
 from privhelper.hosts import OLD_BANNER, HostsFile, make_banner
+from wesher.launcher.hosts_cleanup import RetiredLines
 
 INTERFACE: Final = "wgoverlay"
 LINES: Final = {ip_address("10.1.2.3"): "node-b", ip_address("fd00::1"): "node-c.mesh.example"}
@@ -43,7 +44,7 @@ def check(data: bytes) -> None:
     with open_file(content) as file:
         path = Path(file.name)
         if alone:
-            HostsFile(file.fileno(), file.name, OLD_BANNER).write({}, at_exit=True)
+            RetiredLines(file.fileno(), file.name, OLD_BANNER).remove()
 
         hosts = HostsFile(file.fileno(), file.name, make_banner(INTERFACE))
         names = hosts.read_taken_names()
@@ -58,7 +59,7 @@ def check(data: bytes) -> None:
         hosts.write(LINES, FURTHER)
         assert path.read_bytes() == new, "written twice is not written once"
 
-        hosts.write({}, at_exit=True)
+        RetiredLines(file.fileno(), file.name, make_banner(INTERFACE)).remove()
         kept = b"".join(line for line in _lines(content) if not _is_ours(line, alone=alone))
         ended = kept if kept.endswith(b"\n") else kept + b"\n"
         assert path.read_bytes() in (kept, ended), "a byte that is not ours"

@@ -25,9 +25,11 @@ from hypothesis import strategies as st
 
 from privhelper import hosts
 from privhelper.addressing import Address
-from privhelper.hosts import MAX_FILE, HostsFile, make_banner, parse_names
+from privhelper.hosts import MAX_FILE, make_banner, parse_names
+from wesher.launcher import hosts_cleanup
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file
 from wesher.launcher.helper_process import _remove_go_wesher_names
+from wesher.launcher.hosts_cleanup import RetiredLines
 
 Line = tuple[Address, str]
 
@@ -50,12 +52,13 @@ A, B, C = entry("node-a", "10.0.0.1"), entry("node-b", "10.0.0.2"), entry("node-
 LINES = [line("node-a", "10.0.0.1"), line("node-b", "10.0.0.2"), line("node-c", "fd00::3")]
 
 
-def open_as(fd: int, path: Path | str, interface: str = WG, host_name: str = "") -> HostsFile:
-    return HostsFile(fd, str(path), make_banner(interface), host_name)
+def open_as(fd: int, path: Path | str, interface: str = WG, host_name: str = "") -> RetiredLines:
+    """Return the helper's class, extended by root's way to remove its lines."""
+    return RetiredLines(fd, str(path), make_banner(interface), host_name)
 
 
-def clear(file: HostsFile) -> None:
-    file.write({}, at_exit=True)
+def clear(file: RetiredLines) -> None:
+    file.remove()
 
 
 def ended(content: bytes) -> bytes:
@@ -64,7 +67,7 @@ def ended(content: bytes) -> bytes:
 
 
 @contextmanager
-def hosts_file(content: bytes, *, interface: str = WG) -> Iterator[tuple[Path, HostsFile]]:
+def hosts_file(content: bytes, *, interface: str = WG) -> Iterator[tuple[Path, RetiredLines]]:
     """Yield a real file with `content`, and the object under test for it."""
     with TemporaryDirectory() as directory:
         path = Path(directory) / "hosts"
@@ -191,14 +194,14 @@ def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
 ) -> None:
     """`echo 192.168.1.7 new >>/etc/hosts` writes behind wesher's lines. wesher may be killed and started again."""
     expected = without_ours(content)
-    with hosts_file(content) as (path, first), path.open("r+b") as opened:
+    with hosts_file(content) as (path, first):
         current = first
         current.write({})
         for verb, what in actions:
             if verb == "set":
                 current.write(dict(what))
             elif verb == "restart":
-                current = open_as(opened.fileno(), path)
+                current = open_as(first._fd, path)
             else:
                 if path.read_bytes().endswith(b"\n") and expected and not expected.endswith(b"\n"):
                     expected += b"\n"  # this text begins a line, because wesher has ended the one before
@@ -209,37 +212,48 @@ def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
         assert path.read_bytes() in (expected, ended(expected))
 
 
-def test_a_line_that_is_appended_while_wesher_scans_the_file_stays() -> None:
-    """An agent that keeps changing the names has the helper scanning for much of the time."""
-    printer, pattern = b"192.0.2.9 printer\n", hosts._OPERATORS_LINE
-    with hosts_file(b"".join(LINES)) as (path, file):
+def test_a_line_that_is_appended_while_the_helper_gives_back_its_room_stays() -> None:
+    """The operator's program takes no lock."""
+    printer, pattern = b"192.0.2.9 printer\n", hosts._MARK_LINE
+    with hosts_file(b"") as (path, file):
+        file.write(dict([A]))
 
-        def scan(content: bytes) -> Iterator[object]:
+        def match(content: bytes, offset: int) -> object:
             with path.open("ab") as edited:
                 edited.write(printer)
-            return pattern.finditer(content)
+            return pattern.match(content, offset)
 
-        with mock.patch.object(hosts, "_OPERATORS_LINE", mock.Mock(finditer=scan)):
-            file.write(dict([B, C]))
+        with mock.patch.object(hosts, "_MARK_LINE", mock.Mock(match=match, finditer=pattern.finditer)):
+            file.write({}, at_exit=True)
+        assert operators(path.read_bytes()) == printer
+
+
+def test_no_line_moves_while_another_program_has_the_file_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may be a resolver between two reads. The names are disabled all the same."""
+    monkeypatch.setattr(hosts_cleanup, "LEASE_TIMEOUT_S", 0.02)
+    with hosts_file(INTERLEAVED) as (path, file):
+        with path.open("rb"):
+            clear(file)
+        assert (path.stat().st_size, ours_in(path.read_bytes())) == (len(INTERLEAVED), [])
         clear(file)
-        assert path.read_bytes() == printer
+        assert path.read_bytes() == operators(INTERLEAVED)
 
 
-@pytest.mark.parametrize("how", ["another set", "clear"])
-def test_a_line_that_the_operator_appends_while_others_move_is_kept(how: str) -> None:
-    """The file has a copy of these lines at its end then, which is cut off. The operator's program takes no lock."""
-    content = LINES[0] + line("x", interface="wg9")
-    with hosts_file(content) as (path, file):
+def test_no_program_can_open_the_file_while_lines_move() -> None:
+    with hosts_file(INTERLEAVED) as (path, file):
+        refused_writes = []
 
-        def append_late(fd: int, data: bytes, offset: int, write: Callable[..., int] = os.pwrite) -> int:
+        def try_to_open(fd: int, data: bytes, offset: int, write: Callable[..., int] = os.pwrite) -> int:
             if data.startswith(b"##"):  # the old place of the lines is overwritten
-                with path.open("ab") as edited:
-                    edited.write(b"192.168.1.7 late\n")
+                with pytest.raises(BlockingIOError):
+                    os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+                refused_writes.append(offset)
             return write(fd, data, offset)
 
-        with mock.patch.object(os, "pwrite", append_late):
-            clear(file) if how == "clear" else file.write({})
-        assert line("x", interface="wg9") + b"192.168.1.7 late\n" == path.read_bytes()
+        with mock.patch.object(os, "pwrite", try_to_open):
+            clear(file)
+        assert refused_writes
+        assert path.read_bytes() == operators(INTERLEAVED)
 
 
 @pytest.mark.guards("C-92")
@@ -284,11 +298,11 @@ def test_the_lines_of_other_instances_stay_in_their_order(content: bytes, lines:
 def test_lines_with_the_old_banner_are_removed_only_by_the_launcher() -> None:
     """The Go wesher 0.2 left them. The launcher knows whether they may belong to another instance."""
     content = b"127.0.0.1 localhost\n10.0.0.4\told\t" + OLD_BANNER + b"\n"
-    with hosts_file(content) as (path, file), path.open("r+b") as opened:
+    with hosts_file(content) as (path, file):
         file.write(dict([A]))
-        assert path.read_bytes() == content + LINES[0]
-        _remove_go_wesher_names(opened.fileno(), str(path))
-        assert path.read_bytes() == b"127.0.0.1 localhost\n" + LINES[0]
+        assert without_ours(path.read_bytes()) == content
+        _remove_go_wesher_names(file._fd, str(path))
+        assert (without_ours(path.read_bytes()), ours_in(path.read_bytes())) == (b"127.0.0.1 localhost\n", LINES[:1])
 
 
 def test_a_banner_belongs_to_exactly_one_interface() -> None:
@@ -297,7 +311,7 @@ def test_a_banner_belongs_to_exactly_one_interface() -> None:
     quoted = b"10.0.0.1 z " + BANNER + b" and more\n# about " + OLD_BANNER + b" lines\n"
     with hosts_file(theirs + quoted + LINES[0]) as (path, file):
         assert {"z"} == file.read_taken_names()
-        file.write({})
+        clear(file)
         assert theirs + quoted == path.read_bytes()
 
 
@@ -307,7 +321,7 @@ def test_an_interface_name_may_have_special_characters(interface: str) -> None:
     theirs = line("x", interface=interface)
     assert frozenset() == parse_names(theirs)
     with hosts_file(theirs + LINES[0], interface=interface) as (path, file):
-        file.write({})
+        clear(file)
         assert LINES[0] == path.read_bytes()
 
 
@@ -332,15 +346,16 @@ def test_a_managed_line_is_the_same_as_in_the_go_wesher() -> None:
     """So each program recognises the lines of the other. The lines are sorted, so equal sets give equal files."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file):
         file.write(dict([C, A, B]))
-        assert b"127.0.0.1 localhost\n" + b"".join(LINES) == path.read_bytes()
+        assert LINES == ours_in(path.read_bytes())
 
 
 def test_scattered_managed_lines_are_used_where_they_are() -> None:
     """The Go wesher leaves them between the operator's lines. Those that no peer needs are comments until the end."""
     with hosts_file(INTERLEAVED + b"\n") as (path, file):
         file.write(dict([B, C]))
-        off = b"#" + LINES[0][1:]
-        assert INTERLEAVED.replace(LINES[0], off) + b"\n" + LINES[2] == path.read_bytes()
+        off = b"#" + b"*" * len(b"0.0.0.1\tnode-a\t") + BANNER + b"\n"
+        assert path.read_bytes().startswith(INTERLEAVED.replace(LINES[0], off) + b"\n")
+        assert ours_in(path.read_bytes()) == LINES[1:]
         clear(file)
         assert operators(INTERLEAVED) + b"\n" == path.read_bytes()
 
@@ -354,9 +369,16 @@ def test_lines_do_not_pile_up_while_members_change_their_names(operators_line: b
             edited.write(operators_line)
         for number in range(300):
             file.write(dict([B, entry(f"a{'b' * (number % 50)}-{number}"), entry(f"c-{number}", "10.0.0.8")]))
-            assert path.read_bytes().count(b"\n") <= 6
+            assert path.stat().st_size <= 2 * hosts.READ_BYTES + 100
         clear(file)
         assert b"127.0.0.1 localhost\n" + operators_line == path.read_bytes()
+
+
+def test_a_name_that_has_gone_is_not_even_in_a_comment() -> None:
+    with hosts_file(b"") as (path, file):
+        file.write(dict([A, B]))
+        file.write(dict([B]))
+        assert b"node-a" not in path.read_bytes()
 
 
 @pytest.mark.parametrize(
@@ -434,32 +456,10 @@ def test_only_lines_from_the_first_changed_one_are_written() -> None:
         assert {True} == {offset >= kept for verb, offset, _ in disk.steps if verb != "sync"}
 
 
-@pytest.mark.full
-@given(st.lists(st.sets(st.integers(1, 40), max_size=20), min_size=1, max_size=8))
-def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[set[int]]) -> None:
-    """A reader would miss it, or join half of it to another. The gaps are used again, so they don't pile up."""
-
-    def find_offsets(content: bytes) -> dict[bytes, int]:
-        return {text: content.index(b"\n" + text) for text in split(content)[1:] if not text.startswith(b"#")}
-
-    with hosts_file(b"#" * hosts.ONE_READ_BYTES + b"\n") as (path, file):
-        for numbers in changes * 5:
-            wanted = [("n" * number, f"10.0.0.{number}") for number in numbers]
-            before = find_offsets(path.read_bytes())
-            file.write(dict(entry(*one) for one in wanted))
-            after = find_offsets(path.read_bytes())
-            assert after.keys() == {line(*one) for one in wanted}
-            assert all(after[text] == before[text] for text in before.keys() & after.keys())
-            assert max(map(len, split(path.read_bytes())[1:]), default=0) < 200  # Go gives up at a line of 64 KiB
-            assert path.stat().st_size < hosts.ONE_READ_BYTES + 21 * 3 * len(line("n" * 40))
-        clear(file)
-        assert path.stat().st_size == hosts.ONE_READ_BYTES + 1
-
-
 @pytest.mark.parametrize("appended", [b"", b"192.0.2.1 printer\n"])
 def test_no_line_moves_at_an_exit_that_keeps_the_names(appended: bytes) -> None:
     """The service's stop. A lookup that missed a name would ask the DNS."""
-    with hosts_file(b"#" * hosts.ONE_READ_BYTES + b"\n") as (path, file):
+    with hosts_file(b"#" * hosts.READ_BYTES + b"\n") as (path, file):
         file.write(dict([A, B, C]))
         file.write(dict([B, C]))
         before = path.read_bytes() + appended
@@ -560,7 +560,7 @@ def test_the_hosts_file_is_open_only_in_this_process(tmp_path: Path) -> None:
         open_as(fd, path).write(dict([A]))
     finally:
         os.close(fd)
-    assert b"127.0.0.1 localhost\n" + LINES[0] == path.read_bytes()
+    assert LINES[:1] == ours_in(path.read_bytes())
 
 
 def _make_symlink(path: Path) -> None:
@@ -675,6 +675,7 @@ def test_removed_names_have_no_effect_even_if_the_file_is_locked(monkeypatch: py
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, UNLOCK)
         file.write(dict([B]))
         assert meaning(path.read_bytes()) == meaning(operators(INTERLEAVED) + b"\n" + LINES[1])
+        other.close()
         clear(file)
         assert ended(path.read_bytes()) == ended(operators(INTERLEAVED))
 
@@ -852,7 +853,7 @@ def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line],
 @given(files(), line_sets, st.booleans())
 def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, lines: list[Line], is_long: bool) -> None:
     """Readers do not lock the file."""
-    content = b"#" * hosts.ONE_READ_BYTES * is_long + b"\n" + content
+    content = b"#" * hosts.READ_BYTES * is_long + b"\n" + content
     with hosts_file(content) as (path, file), Disk() as disk:
         file.write(dict(lines))
         check_states(content, path.read_bytes(), disk.steps)
@@ -874,7 +875,7 @@ def test_the_operators_bytes_are_restored_after_a_kill(content: bytes, first: li
             assert ended(operators(content)) == ended(operators(path.read_bytes()))
 
 
-@pytest.mark.parametrize("space", range(0, 420, 15))
+@pytest.mark.parametrize("space", [*range(0, 420, 15), *range(800, 1100, 50)])
 @pytest.mark.parametrize("content", [b"127.0.0.1 localhost", INTERLEAVED, INTERLEAVED + b"\n"])
 def test_a_file_is_restored_after_the_disk_was_full(space: int, content: bytes) -> None:
     """Bytes that are there can be changed on a full disk, and the file can become shorter."""
@@ -928,7 +929,7 @@ def test_moved_lines_are_on_disk_before_their_old_place_is_overwritten() -> None
         clear(file)
     moving = [step for step in disk.steps if len(step[2]) != 1]  # one byte turns a line on or off
     verbs = ["over" if verb == "write" and at < len(INTERLEAVED) else verb for verb, at, _ in moving]
-    assert ["write", "sync", "over", "sync", "cut", "sync"] == [verb for verb, _ in groupby(verbs)]
+    assert ["over", "sync", "write", "sync", "over", "sync", "cut", "sync"] == [verb for verb, _ in groupby(verbs)]
 
 
 def test_a_full_disk_leaves_the_operators_file_unchanged() -> None:
@@ -991,25 +992,13 @@ def test_further_names_follow_the_first_of_their_address_and_never_move_it(histo
                 assert before.find(b"\n" + own_line) in (-1, content.index(b"\n" + own_line))
 
 
-def test_further_names_that_come_and_go_do_not_make_the_file_grow() -> None:
-    with hosts_file(b"#" * 2000 + b"\n") as (path, file):
-        sizes = []
-        for number in range(100, 400):
-            nodes = {
-                ip_address(f"10.0.{each // 100}.{each % 100 + 100}"): f"n{each}" for each in range(number, number + 9)
-            }
-            file.write(nodes, {f"{name}.mesh": address for address, name in nodes.items()})
-            sizes.append(path.stat().st_size)
-        assert max(sizes) - 2000 < 2 * (sizes[0] - 2000)
-
-
 def test_a_program_that_knows_no_further_names_removes_their_lines() -> None:
     """That is an earlier release after a rollback, and the Go wesher. Both go by the banner."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file):
         file.write(dict([A]), {"node-a.mesh": A[0], "nas": ip_address("192.168.7.20")})
         assert ours_in(path.read_bytes()) == [LINES[0], line("node-a.mesh", "10.0.0.1"), line("nas", "192.168.7.20")]
         file.write(dict([A]))
-        assert path.read_bytes() == b"127.0.0.1 localhost\n" + LINES[0]
+        assert ours_in(path.read_bytes()) == LINES[:1]
 
 
 def test_only_a_missing_first_line_counts_as_a_removal(tmp_path: Path) -> None:
