@@ -19,6 +19,9 @@ _FALLOC_FL_KEEP_SIZE: Final = 1
 IN_ATTRIB: Final = 0x4  # which includes the loss of a link, as when the file is replaced
 IN_CLOSE_WRITE: Final = 0x8
 IN_OPEN: Final = 0x20
+IN_MOVED_TO: Final = 0x80
+IN_CREATE: Final = 0x100
+IN_DELETE: Final = 0x200
 
 # The same on all architectures. glibc has only had functions for them since 2.36.
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
@@ -49,8 +52,13 @@ def preallocate(fd: int, length_bytes: int) -> None:
 def watch_file(path: str, events: int) -> int:
     """Return an inotify file descriptor that becomes readable after any of `events`. Raises OSError."""
     fd = _check_fd(LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
-    _check_fd(LIBC.inotify_add_watch(fd, os.fsencode(path), events))
+    add_watch(fd, path, events)
     return fd
+
+
+def add_watch(fd: int, path: str, events: int) -> None:
+    """Have the inotify file descriptor `fd` watch `path` too, unless it does already. Raises OSError."""
+    _check_fd(LIBC.inotify_add_watch(fd, os.fsencode(path), events))
 
 
 def open_pidfd(pid: int) -> int:

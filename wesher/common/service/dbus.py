@@ -1,4 +1,4 @@
-"""Call systemd's methods over D-Bus, with strings as the arguments.
+"""Call the methods of systemd and its services over D-Bus, with strings as the arguments.
 
 Root talks to systemd directly, as systemctl does, because a minimal host has no message bus. That socket has no Hello
 method, which jeepney's own connections insist on, so only its encoding is used here.
@@ -25,7 +25,15 @@ def call_systemd(path: str, interface: str, method: str, *arguments: str) -> Any
     """Call a method of systemd, and return the first value of its reply. A D-Bus variant is returned as the pair
     (signature, value). Raises OSError if systemd can't be reached, or replies with an error."""
     uses_bus = os.geteuid() != 0  # root talks to systemd directly, because a minimal host has no message bus
-    target = DBusAddress(path, "org.freedesktop.systemd1", interface)
+    return _call(DBusAddress(path, "org.freedesktop.systemd1", interface), method, arguments, uses_bus=uses_bus)
+
+
+def call_service(service: str, path: str, interface: str, method: str, *arguments: str) -> Any:
+    """Like `call_systemd`, for another `service` on the system bus."""
+    return _call(DBusAddress(path, service, interface), method, arguments, uses_bus=True)
+
+
+def _call(target: DBusAddress, method: str, arguments: tuple[str, ...], *, uses_bus: bool) -> Any:
     signature = "s" * len(arguments)  # every argument is a string
     call = new_method_call(target, method, signature, arguments)
 

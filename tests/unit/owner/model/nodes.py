@@ -481,7 +481,8 @@ def _make_stand_ins() -> dict[Callable[..., Any], Callable[..., Any]]:
         planning.read_recorded_name: lambda *_: _host.node.name,
         planning.find_small_table: _ignore,
         names.list_written_names: lambda *_: [],
-        names.has_resolved: lambda: True,
+        names.find_obstacle: _ignore,
+        names.list_rivals: lambda _: [],
         planning.find_untrusted_bridges: lambda _: {},
         # The services
         service.restart: _host.restart,
