@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 from wesher.admin.diagnosis.host.resolved import find_obstacle, list_rivals
@@ -12,6 +12,7 @@ from wesher.common.output.messages import CommandError, UserError
 from wesher.common.service.instance import Instance
 from wesher.common.service.running_helper import list_hosts_files
 from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import abbreviate_list
 from wesher.launcher.split_dns import select_tunnelled, select_unrouted
 from wesher.launcher.wireguard.held_names import list_written_names
 
@@ -44,3 +45,10 @@ def review_names(old: Settings, new: Settings, own_name: str, unit: str) -> Iter
     with suppress(UserError):
         for link, rival in list_rivals(domains):
             yield f"{link} has the DNS domain {rival} too, and loses it: its names will be looked up through the mesh"
+
+
+def review_in_container(variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield warnings about the settings of a node in containers, which can't reach the host's systemd-resolved."""
+    domains = select_tunnelled(Settings(variables))
+    if domains:
+        yield str(Fault.DOMAINS_NEED_SERVICE(domains=abbreviate_list([split.domain for split in domains])))
