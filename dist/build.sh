@@ -279,6 +279,7 @@ add_wesher() {
     install -Dm 644 "$checkout/dist/systemd/$row.conf" "$usr/lib/$row.d/wesher.conf"
   done
   install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{path,service,socket}
+  install -Dm 644 "$checkout/dist/systemd/placeholder.network" "$usr/lib/systemd/network/00-wesher-dns.network"
   install -Dm 644 "$checkout/dist/systemd/preset" "$usr/lib/systemd/system-preset/90-wesher.preset"
   install -Dm 644 "$checkout/dist/systemd/needrestart.conf" "$tree/system/etc/needrestart/conf.d/wesher.conf"
   install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules,redirect-443}

@@ -23,6 +23,7 @@ from wesher.admin.diagnosis.host.settings_file import find_bad_settings_file
 from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers
 from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm
 from wesher.admin.diagnosis.remedies import complete_remedies
+from wesher.admin.diagnosis.split_domains import check_split_dns, inspect_split_dns
 from wesher.admin.guests.listing import read_guests_file
 from wesher.common.findings import Finding, Severity, warning
 from wesher.common.firewalls.ingress import Ingress
@@ -39,7 +40,6 @@ from wesher.common.wording.text import (
 )
 from wesher.gateway.guests import read_link
 from wesher.launcher.name_removals import find_repeated_removals
-from wesher.launcher.split_dns import find_missing_split_dns
 from wesher.launcher.wireguard.overlaps import find_diverted_own_addresses, find_diverted_subnets
 
 
@@ -68,6 +68,7 @@ class _HostFacts(NamedTuple):
 
 def check_health(daemon: Daemon) -> Checkup:
     """Run all the checks. This tests the tunnels, which may take seconds."""
+    split_dns = inspect_split_dns(daemon)
     inspect_host = delegate(
         RootCall.INSPECT_HOST, _inspect_host, daemon
     )  # before the first query to the daemon, which drops root
@@ -125,6 +126,9 @@ def check_health(daemon: Daemon) -> Checkup:
     if host.is_in_swarm:
         problems += map(str, find_swarm_conflict(status.node.gossip_addr.port))
     problems += map(str, find_stale_mounts(status, host.stale_containers))
+    for finding in check_split_dns(split_dns, examiner, status):
+        texts = problems if finding.severity is Severity.PROBLEM else warnings
+        texts.append(finding.text)
 
     return Checkup(
         problems=[Finding(Severity.PROBLEM, text, subjects=examiner.subjects.get(text, ())) for text in problems],
@@ -150,7 +154,6 @@ def _inspect_host(daemon: Daemon) -> _HostFacts:
         find_implied_rules,
         find_lost_egress_table,
         find_repeated_removals,
-        find_missing_split_dns,
     ):
         problems += map(str, inspect(interface))
 

@@ -16,6 +16,7 @@ from wesher.admin.diagnosis.guests import examine_guest
 from wesher.admin.diagnosis.hidden_networks import review_overlaps
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
 from wesher.admin.diagnosis.outsiders import find_barriers
+from wesher.admin.diagnosis.split_domains import examine_split_name, inspect_split_dns
 from wesher.admin.diagnosis.steps import find_cause
 from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_port, try_direct_path
 from wesher.admin.guests.listing import read_guest_list
@@ -48,6 +49,7 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
 
     Raises CommandError if there is an `other`, and either of the two is a guest or has a port.
     """
+    split_dns = inspect_split_dns(daemon, node)
     read_ingress = delegate(
         RootCall.READ_INGRESS, _read_ingress, daemon
     )  # before contacting the daemon, which drops root
@@ -82,7 +84,11 @@ def examine_path(daemon: Daemon, node: str, other: str | None) -> Examination:
             steps = examine_guest(daemon, status, guest, port, read_ingress())
         else:
             near = status.node.name
-            far, steps = examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
+            far = Name(node)
+            steps = examine_split_name(split_dns, daemon, status, node)
+            if find_cause(steps) is None:
+                far, path_steps = examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
+                steps |= path_steps
 
     notes = []
     if guest is not None:

@@ -14,6 +14,7 @@ from wesher.admin.settings.closing import apply_closing, is_closing, review_clos
 from wesher.admin.settings.container import require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.forwarding import update_forwarding
+from wesher.admin.settings.names import review_in_container
 from wesher.admin.settings.planning import (
     SettingsPlan,
     plan_changes,
@@ -47,7 +48,8 @@ def describe_plan(unit: str, request: GetPlan) -> protocol.Plan:
         values = add_resets(_read_values(request.values))
         check_changes(variables, values)
         differences = list_differences(variables, values)
-        return protocol.Plan(present=_list_present_values(differences), digest=None)
+        remarks = tuple(review_in_container({**variables, **values}))
+        return protocol.Plan(present=_list_present_values(differences), warnings=remarks, digest=None)
 
     with _lock_settings(unit) as file:
         plan = _plan(unit, file, request)

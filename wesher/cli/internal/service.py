@@ -96,6 +96,15 @@ def hold_domains(unit: str) -> None:
     domain_handover.hold_domains(Instance.of_unit(unit), Settings(os.environ))
 
 
+@service.command("keep-domains")
+@click.argument("unit")
+def keep_domains(unit: str) -> None:
+    """Keep UNIT's split domains from other DNS servers, until stopped."""
+    from wesher.launcher import domain_handover  # noqa: PLC0415
+
+    domain_handover.keep_domains(Instance.of_unit(unit), Settings(os.environ))
+
+
 @service.command("release-domains")
 @click.argument("unit")
 def release_domains(unit: str) -> None:

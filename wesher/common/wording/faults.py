@@ -56,6 +56,8 @@ _REDIRECTS: Final = (
     "accepts TCP port {other_port} and redirects it to {port} (/usr/share/doc/wesher/docs/guides/blocked-udp.md)"
 )
 _MAKE_WRITABLE: Final = "free up disk space or make the file writable"
+_NOT_SPLIT: Final = "split-dns does not apply to this host's own queries for {domains}: "
+_KEEP_DOMAINS: Final = "run: sudo systemctl restart {unit}"
 _NO_FIXED_ADDRESS: Final = "[without --advertise-addr --bind-addr --bind-iface]"
 _ENABLE_NAT_TRAVERSAL: Final = (
     f"{_NO_FIXED_ADDRESS}, because these options turn off NAT traversal; Go nodes do not support it and must be "
@@ -359,8 +361,34 @@ class Fault(Enum):
         f"if it is an alias, or the hosts file has a line of yours for it, remove that; otherwise {_RENAME_ONE}")
     HOSTS_OTHER_DOMAIN = ("name is outside this node's domain",
         f"if that name has the right domain, [--hosts-suffix DOMAIN] on this node; otherwise {_RENAME}")
-    DOMAIN_NOT_SPLIT = ("systemd-resolved does not send the queries for {name} through the mesh",
-        "run: sudo systemctl restart {unit}")
+    DOMAIN_NOT_SPLIT = "systemd-resolved does not send the queries for {name} through the mesh", _KEEP_DOMAINS
+    DOMAIN_ON_OTHER_LINK = ("{interface} has the DNS domain {name}, so its servers get the queries of split-dns",
+        _KEEP_DOMAINS)
+    DOMAIN_LINK_ALTERED = ("systemd-resolved uses DNSSEC or DNS over TLS on {interface}, or sends it all queries",
+        _KEEP_DOMAINS)
+    DOMAINS_UNWATCHED = "{unit} is not running, so another network could take the queries for {domains}", _KEEP_DOMAINS
+    NO_RESOLVED = (_NOT_SPLIT + "systemd-resolved is not running",
+        "remove split-dns from this node, or install systemd-resolved, check that it gets a DNS server, and run: "
+        "sudo systemctl enable --now systemd-resolved")
+    RESOLVED_BYPASSED = (_NOT_SPLIT + "/etc/resolv.conf bypasses systemd-resolved, and sends them to {server}",
+        "check that systemd-resolved gets a DNS server from the network or from DNS= in resolved.conf, and run: "
+        "sudo ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf")
+    RESOLVED_UNREACHABLE = ("split-dns may not apply to {domains}: {reason}",
+        "see: sudo journalctl -u systemd-resolved -u dbus")
+    DOMAINS_NEED_SERVICE = (_NOT_SPLIT + "only wesher's systemd service can configure systemd-resolved",
+        "run wesher as that service, or remove split-dns from this node")
+    DOMAIN_IN_RESOLVED_CONF = ("Domains= in resolved.conf has {name}, so the servers there get the queries of split-dns",
+        "remove it from /etc/systemd/resolved.conf or its drop-ins, and run: sudo systemctl restart systemd-resolved")
+    DOMAIN_IN_OTHER_MESH = ("the mesh on {interface} has {name} in split-dns too, so both meshes get its queries",
+        "remove it from split-dns in one of them")
+    RESOLVER_WITHOUT_ROUTE = (_NOT_SPLIT + "the resolver {address} is in no subnet that this node accepts",
+        "add that subnet to accept-routes")
+    RESOLVER_SILENT = ("{address}, the resolver of split-dns, does not answer DNS queries",
+        "check that a DNS server runs there, and that its firewall and the gateway's rules admit UDP port 53")
+    RESOLVER_FAILS = "{server} refuses or fails to look up {name}", "see that DNS server's log"
+    RESOLVER_LACKS_NAME = "{server} has no address for {name}", "correct the name, or add it to that DNS server"
+    LOOKUP_DIFFERS = ("programs on this host get {answer} for {name}, unlike this command",
+        "a cache or an earlier source in /etc/nsswitch.conf, such as mdns, may answer; see: resolvectl query {name}")
     HOSTS_DOUBLE = "name collides with another node's once --hosts-suffix is added", _RENAME_ONE
 
     # the path to a node, outside the tunnel
