@@ -141,7 +141,6 @@ def await_names(office: Office, wiki: str) -> None:
     office.public_dns.asked.clear()
 
 
-@pytest.mark.cures("DOMAIN_NOT_SPLIT")
 def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Office) -> None:
     team, site = office.team, office.team.site
     hub, gateway, web, old = site.servers.values()
@@ -215,10 +214,8 @@ def test_names_through_a_change_an_upgrade_a_reboot_and_a_revocation(office: Off
     assert resolve(hub, "printer.office.example") == PRINTER
     site.await_no_complaint("hub1")
 
-    # If systemd-resolved loses the domain, the printed command brings it back.
+    # If systemd-resolved loses the domain, it comes back.
     hub.run_ok("resolvectl", "revert", "wgoverlay")
-    (fix,) = re.findall("office.example.*run: sudo (.*)", hub.run("wesher", "status", "--check").out)
-    hub.run_ok("sh", "-ec", fix)
     until(lambda: resolve(hub, "printer.office.example") == PRINTER, 30, "the domain is back")
     office.public_dns.asked.clear()
 

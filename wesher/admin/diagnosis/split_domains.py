@@ -78,7 +78,9 @@ def inspect_split_dns(daemon: Daemon, target: str = "") -> SplitDns:
     if service:
         instance = Instance(service.partition("@")[2])
         try:
-            fault = find_obstacle(domains, instance, daemon.interface) or find_lapse(domains, instance, daemon.interface)
+            fault = find_obstacle(domains, instance, daemon.interface) or find_lapse(
+                domains, instance, daemon.interface
+            )
         except UserError as error:
             fault = Fault.RESOLVED_UNREACHABLE(domains=listed, reason=error)
 

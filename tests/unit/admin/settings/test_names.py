@@ -1,25 +1,24 @@
-"""A node's review of new names, and what it tells systemd-resolved. tests/deploy/test_names.py has the real one."""
+"""A node's review of new names. tests/deploy/test_split_dns.py has the real systemd-resolved."""
 
 from __future__ import annotations
 
 from ipaddress import ip_address
-from pathlib import Path
-from subprocess import CompletedProcess
 
 import pytest
 
+from tests.lab.faults import assert_reports
 from wesher.admin.settings import names
 from wesher.common.config.settings import Settings
 from wesher.common.output.messages import CommandError
-from wesher.common.service.instance import Instance
-from wesher.launcher import domain_handover, split_dns
+from wesher.common.wording.faults import Fault
+from wesher.launcher import split_dns
 from wesher.launcher.wireguard.held_names import WrittenName
 
 SPLIT = Settings().with_values({"split-dns": "corp=10.1.0.1+10.2.0.1", "accept-routes": "10.1.0.0/16"})
 
 
 def review(old: Settings, new: Settings) -> list[str]:
-    return list(names.review_names(old, new, "Self.example.org"))
+    return list(names.review_names(old, new, "Self.example.org", "wesher"))
 
 
 @pytest.mark.parametrize("name", ["self", "ci-7"])
@@ -34,26 +33,28 @@ def test_a_new_alias_may_not_hide_a_node(name: str, monkeypatch: pytest.MonkeyPa
     assert review(clashing, Settings().with_values({"aliases": f"{name}=web2,wiki=web1"})) == []
 
 
-def test_a_host_without_systemd_resolved_says_so_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(names, "has_resolved", lambda: False)
-    assert (len(review(Settings(), SPLIT)), review(SPLIT, SPLIT)) == (1, [])
+def test_a_host_without_systemd_resolved_says_so_at_every_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(split_dns, "has_resolved", lambda: False)
+    for old in (Settings(), SPLIT):
+        (warning,) = review(old, SPLIT)
+        assert_reports(warning, Fault.NO_RESOLVED, domains="corp")
+
+
+def test_a_node_without_a_route_to_the_resolvers_says_so_once() -> None:
+    """A mesh file usually gives the setting to all nodes."""
+    unrouted = SPLIT.with_values({"accept-routes": ""})
+    (warning,) = review(SPLIT, unrouted)
+    assert_reports(warning, Fault.RESOLVER_WITHOUT_ROUTE, address="10.1.0.1")
+    assert review(unrouted, unrouted) == []
+
+
+def test_a_node_in_containers_says_that_it_cannot_use_split_dns() -> None:
+    (warning,) = names.review_in_container(SPLIT.variables)
+    assert_reports(warning, Fault.DOMAINS_NEED_SERVICE, domains="corp")
+    assert list(names.review_in_container({})) == []
 
 
 @pytest.mark.parametrize("change", [{"split-dns": ""}, {"accept-routes": ""}, {"inside": "10.1.0.0/24"}])
-def test_only_resolvers_behind_a_tunnel_go_on_the_interface(
-    change: dict[str, str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    calls = []
-
-    def run_program(*words: str) -> CompletedProcess[str]:
-        if words[0] == "resolvectl":
-            calls.append(" ".join(words[2:]))
-        return CompletedProcess(words, 0, "", "")
-
-    monkeypatch.setattr(split_dns, "run_program", run_program)
-    monkeypatch.setattr(domain_handover, "_MARKER", f"{tmp_path}/{{unit}}")
-    monkeypatch.setattr(domain_handover, "_locate_boot_link", lambda _: f"{tmp_path}/wants/none.service")
-    monkeypatch.setattr(domain_handover, "_delete_placeholder", lambda _: None)
-    for settings in (SPLIT, SPLIT.with_values(change), SPLIT.with_values(change)):
-        domain_handover.release_domains(Instance(), settings)
-    assert calls == ["domain wgoverlay ~corp", "dns wgoverlay 10.1.0.1", "revert wgoverlay"]
+def test_only_resolvers_behind_a_tunnel_are_given_to_systemd_resolved(change: dict[str, str]) -> None:
+    assert list(map(str, split_dns.select_tunnelled(SPLIT))) == ["corp=10.1.0.1"]
+    assert split_dns.select_tunnelled(SPLIT.with_values(change)) == []
