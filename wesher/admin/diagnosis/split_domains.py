@@ -62,7 +62,7 @@ class SplitDns(NamedTuple):
 
 
 def inspect_split_dns(daemon: Daemon, target: str = "") -> SplitDns:
-    """Compare systemd-resolved with the running helper's settings, unless HOST[:PORT] `target` is in no split domain."""
+    """Compare systemd-resolved with the helper's settings, unless a HOST[:PORT] `target` is in no split domain."""
     settings = daemon.settings.recall_all().with_values({"routes": daemon.settings.recall("own-subnets") or ""})
     if target and find_split_domain(settings.split_dns, _extract_name(target)) is None:
         return SplitDns()
