@@ -377,7 +377,7 @@ class Fault(Enum):
         "see: sudo journalctl -u systemd-resolved -u dbus")
     DOMAINS_NEED_SERVICE = (_NOT_SPLIT + "only wesher's systemd service can configure systemd-resolved",
         "run wesher as that service, or remove split-dns from this node")
-    DOMAIN_IN_RESOLVED_CONF = ("Domains= in resolved.conf has {name}, so the servers there get the queries of split-dns",
+    DOMAIN_IN_RESOLVED_CONF = ("Domains= in resolved.conf has {name}, so its servers get the queries of split-dns",
         "remove it from /etc/systemd/resolved.conf or its drop-ins, and run: sudo systemctl restart systemd-resolved")
     DOMAIN_IN_OTHER_MESH = ("the mesh on {interface} has {name} in split-dns too, so both meshes get its queries",
         "remove it from split-dns in one of them")
