@@ -245,6 +245,8 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.agent.api.server": "users of the control socket",
         "wesher.common.config.agent": "the launcher",
         "wesher.launcher.firewall.keeper": "the launcher",
+        "wesher.launcher.domain_handover": "root's own record of the split domains",
+        "wesher.launcher.rival_domains": "systemd-networkd, and root's own record of other links' domains",
         "wesher.agent.helper.client": "the helper",
         "wesher.admin.diagnosis.host.firewall": "nft",
         "wesher.admin.joining.service": "root's own `wesher check`",
