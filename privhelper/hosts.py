@@ -68,8 +68,6 @@ _MARK_LINE: Final = re.compile(rb"(?m)^%s%s" % (MARK, BANNER))  # of any instanc
 _ROOM_LINE_BYTES: Final = 200
 """Room is divided into lines, because glibc fails a lookup if even a comment is longer than the caller's buffer."""
 
-_MAX_ADDRESS_CHARS: Final = 45  # INET6_ADDRSTRLEN, without the NUL
-
 LOCK_TIMEOUT_S: Final = 1.0
 """Any local user can lock a readable file, and must not be able to stall the helper that way."""
 
@@ -298,31 +296,40 @@ class HostsFile:
         for line in lines:
             address, _, _ = line.partition(b"\t")
             earliest = first_offsets.get(address, 0)
-            gap = next((gap for gap in gaps if gap.start >= earliest and self._fits(line, gap)), None)
-            if gap is None:
+            for gap in gaps:
+                if gap.start >= earliest and (text := self._fit(line, gap, content)):
+                    break
+            else:
                 unplaced_lines.append(line)
                 first_offsets.setdefault(address, len(content))
                 continue
             first_offsets.setdefault(address, gap.start)
 
-            # The line may end in the middle of an old one, whose remainder has to be a comment by then.
-            line_ends_at = gap.start + len(line)
-            next_banner_at = content.index(self._line_end, min(line_ends_at, gap.end - len(self._line_end)))
+            # The text may end in the middle of an old line, whose remainder has to be a comment by then.
+            text_ends_at = gap.start + len(text)
+            next_banner_at = content.index(self._line_end, min(text_ends_at, gap.end - len(self._line_end)))
             self._pwrite(b"#" * (next_banner_at - gap.start), gap.start)
-            self._write_lines(line, gap.start)
+            self._write_lines(text, gap.start)
 
-            # A reader who has just seen an old line break would take the rest of the next address for a whole one.
-            gap.start = line_ends_at
-            if line_ends_at < gap.end and b"\n" in content[line_ends_at : line_ends_at + _MAX_ADDRESS_CHARS]:
-                gap.start = next_banner_at + len(self._line_end)
-            if gap.end - gap.start <= len(self._line_end):
+            gap.start = text_ends_at
+            if gap.start == gap.end:
                 gaps.remove(gap)
         return unplaced_lines
 
-    def _fits(self, line: bytes, gap: _Gap) -> bool:
-        """Return whether `line` uses up the gap exactly, or spares the banner by which we recognise the rest."""
-        spare_bytes = gap.end - gap.start - len(line)
-        return spare_bytes == 0 or spare_bytes >= len(self._line_end)
+    def _fit(self, line: bytes, gap: _Gap, content: bytes) -> bytes:
+        """Return the text that puts `line` at the start of `gap`, or nothing unless that either uses up the gap, or
+        spares the banner by which we recognise the rest. `content` is the file before any line was added."""
+        if gap.end - gap.start < len(line):
+            return b""
+
+        # A reader who has just seen an old line break would take the rest of the address for a whole one.
+        address_bytes = line.index(b"\t")
+        filler = b""
+        while content.find(b"\n", gap.start + len(filler), gap.start + len(filler) + address_bytes) >= 0:
+            filler = b"#" + filler if filler else self._line_end
+
+        spare_bytes = gap.end - gap.start - len(filler + line)
+        return filler + line if spare_bytes == 0 or spare_bytes >= len(self._line_end) else b""
 
     def _list_gaps(self, content: bytes) -> list[_Gap]:
         """Return the runs of our disabled lines that may be overwritten now. None has a seam in it."""
