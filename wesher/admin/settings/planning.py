@@ -228,7 +228,7 @@ def review(
     connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
     if plan.changed and plan.is_running and not force:
         _protect_dependents(plan, may_relay)
-    unit = "" if plan.service is None else plan.service.name
+    unit = "" if plan.service is None else plan.service.settings["Id"]
     yield from review_names(plan.settings, plan.new_settings, find_own_name(plan.settings), unit)
     yield from review_rules(plan, cut_off, force=force)
 
