@@ -20,7 +20,7 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import main_pid, start_pair
 from tests.deploy.packages import boot_with_packages, install_packages
 from tests.deploy.releases import RUN, Layers, Way
-from tests.lab import pages, until
+from tests.lab import until
 from tests.lab.faults import assert_reports
 from wesher.common.rpc.protocol import GetPlan, encode
 from wesher.common.wording.faults import Fault
@@ -107,7 +107,7 @@ class Laptop:
         label = f"n{next(_numbers)}"
         until(lambda: self.resolve(f"{label}.example.org") == STRANGER, 20, "other names resolve")
         for domain in ("wiki.office.example", "lab.office.example"):
-            assert self.resolve(f"{label}.{domain}") == answer
+            assert self.resolve(f"{label}.{domain}.") == answer
         assert set(re.findall(rf"query\[\w+\] {label}\.(\S+)", self.run("cat /run/cafe.log"))) == {"example.org"}
 
     def await_health(self) -> None:
@@ -136,10 +136,12 @@ def laptop(factory: MachineFactory, releases: Path, layers: Callable[[Way], Laye
         start_pair(machine)
         machine.run_ok("sh", "-ec", NETWORKS)
         machine.write("/root/key", machine.run_ok("wesher", "key", "show"), "600")
+        machine.write("/root/gateway", GATEWAY)
         in_namespaces = "ip netns exec peer unshare --uts --mount".split()
-        machine.run_ok("systemd-run", "--unit=gateway", *in_namespaces, "sh", "-ec", GATEWAY)
+        machine.run_ok("systemd-run", "--unit=gateway", *in_namespaces, "sh", "-e", "/root/gateway")
         yield Laptop(machine)
-        print(machine.run("journalctl", "-u", "wesher-domains*", "-u", "gateway", "-u", "systemd-networkd").out)
+        print(machine.run("journalctl", "-u", "wesher-domains*", "-u", "wesher", "--lines=40").out)
+        print(machine.run("resolvectl", "status").out)
 
 
 @pytest.mark.parametrize("manager", RECONNECT)
@@ -261,7 +263,8 @@ def test_the_node_says_why_split_dns_does_not_work(laptop: Laptop) -> None:
     laptop.run("systemctl kill -s CONT office")
 
     # A second mesh may have a subdomain, but not the same domain.
-    laptop.run(pages.SERVICES.find("sudo systemd-sysusers"))
+    laptop.run("systemd-sysusers --inline 'u wesher-lab' 'u wesher-priv-lab'")
+    laptop.run("wesher set --unit wesher@lab cluster-port=7947 wireguard-port=51822 overlay-net=172.29.0.0/16")
     laptop.run("wesher set --unit wesher@lab accept-routes=172.20.7.0/24 split-dns=office.example=172.20.7.1")
     laptop.run("systemctl start wesher@lab")
     laptop.expect_problem(Fault.DOMAIN_IN_OTHER_MESH)
@@ -270,10 +273,10 @@ def test_the_node_says_why_split_dns_does_not_work(laptop: Laptop) -> None:
     assert "~lab.office.example" in laptop.run("resolvectl domain")
 
     # By hand, wesher can't use the setting.
-    laptop.run("systemctl stop wesher wesher-privhelper wesher-privhelper.socket wesher-wireguard-go")
-    options = " ".join(f"--{setting}" for setting in SPLIT)
-    laptop.run(f"systemd-run --unit=by-hand wesher --state-dir /var/tmp/by-hand --key-dir /var/tmp/key {options}")
-    until(lambda: laptop.wesher("status")[0] == 0, 30, "wesher runs by hand")
-    laptop.expect_problem(Fault.DOMAINS_NEED_SERVICE)
-    laptop.run("systemctl stop by-hand; systemctl start wesher-wireguard-go wesher")
-    laptop.await_health()
+    which = ("--interface=wghand", "--runtime-dir=/run/by-hand")
+    laptop.run(
+        f"systemd-run --unit=by-hand wesher {' '.join(which)} --state-dir=/var/tmp/by-hand --cluster-port=7948 "
+        "--wireguard-port=51823 --overlay-net=172.28.0.0/16 --accept-routes=172.21.0.0/24 --split-dns=corp=172.21.0.1"
+    )
+    until(lambda: laptop.wesher("status", *which)[0] == 0, 30, "wesher runs by hand")
+    assert_reports(laptop.wesher("status", "--check", *which)[1], Fault.DOMAINS_NEED_SERVICE)
