@@ -40,7 +40,6 @@ from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.sandbox.egress import is_confined
 from wesher.launcher.split_dns import select_tunnelled, select_unrouted
-from wesher.launcher.wireguard.overlaps import find_users_route
 
 if TYPE_CHECKING:
     from wesher.common.dns.messages import Response
@@ -98,8 +97,8 @@ def check_split_dns(split_dns: SplitDns, examiner: TunnelExaminer, status: NodeS
     if split_dns.tunnelled and not is_confined(os.geteuid()):
         domain, resolvers = split_dns.tunnelled[0]  # all domains have the same resolvers
         served_subnets = [accepted.subnet for accepted in status.subnets if accepted.gateway is not None]
-        routed = [address for address in _select_routed(resolvers, status) if covers(served_subnets, address)]
-        if routed and not examiner.unreached and _ask(routed, domain, version=4) is None:
+        routed = [address for address in resolvers if covers(served_subnets, address)]
+        if routed and not examiner.unreached and _ask(status, routed, domain, version=4) is None:
             findings.append(Finding(Severity.PROBLEM, str(_explain_silence(examiner, status, routed[0]))))
     return findings
 
@@ -115,16 +114,15 @@ def examine_split_name(split_dns: SplitDns, daemon: Daemon, status: NodeStatus, 
     if is_confined(os.geteuid()):
         return {"resolver": unknown("not asked because this command runs as the agent's user")}
 
-    routed = _select_routed(split.resolvers, status)
     responses = []
     for version in (4, 6):
-        response = _ask(routed, name, version=version)
+        response = _ask(status, split.resolvers, name, version=version)
         if response is None:
             break
         responses.append(response)
     addresses = [address for response in responses for address in response.addresses]
 
-    asked = " or ".join(map(str, routed))
+    asked = " or ".join(map(str, split.resolvers))
     steps = {}
     if addresses:
         steps["resolver"] = ok(f"{asked} has {abbreviate_list(addresses)} for {Name(name)}")
@@ -134,7 +132,7 @@ def examine_split_name(split_dns: SplitDns, daemon: Daemon, status: NodeStatus, 
         steps["resolver"] = broken(Fault.RESOLVER_LACKS_NAME(server=asked, name=Name(name)))
     else:
         examiner = TunnelExaminer(daemon, status)
-        resolver = (routed or split.resolvers)[0]
+        resolver = split.resolvers[0]
         steps = examine_subnet_route(examiner, status, daemon.get(MemberList).members, resolver)
         if find_cause(steps) is None:
             steps["resolver"] = broken(_explain_silence(examiner, status, resolver))
@@ -166,12 +164,7 @@ def _is_known_locally(name: str, daemon: Daemon, status: NodeStatus) -> bool:
     return find_own_line(name, daemon.interface) is not None
 
 
-def _select_routed(resolvers: Sequence[Address], status: NodeStatus) -> list[Address]:
-    """Return the resolvers whose packets enter the tunnels. At any other route, a stranger may have the address."""
-    return [address for address in resolvers if find_users_route(address) == str(status.node.interface)]
-
-
-def _ask(resolvers: Sequence[Address], name: str, *, version: int) -> Response | None:
+def _ask(status: NodeStatus, resolvers: Sequence[Address], name: str, *, version: int) -> Response | None:
     """Return a resolver's response to a query for the addresses of `name`, or None if none responds."""
     from wesher.common.dns.messages import encode_query, parse_query  # noqa: PLC0415 - dnspython is slow to import
     from wesher.common.dns.transport import ask_in_turn  # noqa: PLC0415
@@ -181,7 +174,10 @@ def _ask(resolvers: Sequence[Address], name: str, *, version: int) -> Response |
     if query is None:
         raise UserError(f"{Name(name)} is not a valid name")
 
-    servers = [Resolver(str(address)) for address in resolvers]
+    # From any other source, the query could go to a local resolver that has the same address.
+    if status.node.overlay_addr is None:
+        return None
+    servers = [Resolver(str(address), source=str(status.node.overlay_addr)) for address in resolvers]
     if len(servers) == 1:  # one lost packet is no fault
         servers *= 2
     return ask_in_turn(query, message, socket.SOCK_DGRAM, servers, lambda response: not response.is_failure)
