@@ -281,9 +281,11 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.admin.diagnosis.targets",
         "wesher.admin.diagnosis.proof",
         "wesher.admin.diagnosis.echo",  # only compares replies with what it sent
-        "wesher.admin.diagnosis.host.firewall",  # only lists the interfaces
+        "wesher.admin.diagnosis.host.firewall",  # these two only list the interfaces
+        "wesher.admin.diagnosis.host.resolved",
         "wesher.admin.diagnosis.contacts",  # these read from the network, but in an unprivileged child
         "wesher.admin.diagnosis.probes",
+        "wesher.admin.diagnosis.split_domains",
         "wesher.admin.joining.mesh_view",
     }
 
