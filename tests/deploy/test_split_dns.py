@@ -217,6 +217,7 @@ def test_the_domain_survives_the_hosts_other_settings(laptop: Laptop) -> None:
     ):
         laptop.run(f"systemctl stop wesher-domains; {damage}")
         laptop.run(laptop.expect_problem(fault))
+    laptop.run("resolvectl revert wifi")
     laptop.await_health()
 
     # A file that matches every device leaves the placeholder alone.

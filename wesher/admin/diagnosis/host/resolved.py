@@ -68,7 +68,9 @@ def find_lapse(domains: Sequence[SplitDomain], instance: Instance, interface: st
         if not split_dns.asks_plainly(index):
             return Fault.DOMAIN_LINK_ALTERED(interface=interface, unit=unit)
 
-    if show_unit(unit, "MainPID")["MainPID"] == "0" and not show_unit(unit, "Job")["Job"]:
+    state = show_unit(unit, "ActiveState", "Job", "NRestarts")
+    is_starting = bool(state["Job"]) and state["NRestarts"] == "0"
+    if state["ActiveState"] != "active" and not is_starting:
         return Fault.DOMAINS_UNWATCHED(domains=abbreviate_list(names), unit=unit)
     return None
 
