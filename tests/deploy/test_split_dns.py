@@ -17,9 +17,9 @@ from typing import Final
 import pytest
 
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.mesh import main_pid, start_pair
+from tests.deploy.mesh import connect, main_pid, start_pair
 from tests.deploy.packages import boot_with_packages, install_packages
-from tests.deploy.releases import RUN, Layers, Way
+from tests.deploy.releases import EARLIER, NOW, RUN, Layers, Way
 from tests.lab import until
 from tests.lab.faults import assert_reports
 from wesher.common.rpc.protocol import GetPlan, encode
@@ -40,7 +40,8 @@ ip link add wifi type veth peer name lan netns cafe
 ip -n cafe address add {CAFE}/24 dev lan; ip -n cafe link set lan up
 systemd-run --unit=office ip netns exec office dnsmasq -d -C/dev/null --no-resolv --no-hosts \
   --local=/office.example/ --address=/wiki.office.example/lab.office.example/{WIKI}
-
+"""
+USE_RESOLVED: Final = """
 printf '[Resolve]\\nLLMNR=no\\nCache=no\\n' >/etc/systemd/resolved.conf
 mkdir -p /etc/systemd/resolved.conf.d
 ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
@@ -134,7 +135,7 @@ class Laptop:
 def laptop(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Laptop]:
     with boot_with_packages(factory, releases, layers(RUN), ["systemd-resolved", "dnsmasq-base"]) as machine:
         start_pair(machine)
-        machine.run_ok("sh", "-ec", NETWORKS)
+        machine.run_ok("sh", "-ec", NETWORKS + USE_RESOLVED)
         machine.write("/root/key", machine.run_ok("wesher", "key", "show"), "600")
         machine.write("/root/gateway", GATEWAY)
         in_namespaces = "ip netns exec peer unshare --uts --mount".split()
@@ -281,3 +282,41 @@ def test_the_node_says_why_split_dns_does_not_work(laptop: Laptop) -> None:
     )
     until(lambda: laptop.wesher("status", *which)[0] == 0, 30, "wesher runs by hand")
     assert_reports(laptop.wesher("status", "--check", *which)[1], Fault.DOMAINS_NEED_SERVICE)
+
+
+def test_the_domain_is_kept_through_an_upgrade_a_boot_and_a_rollback(
+    factory: MachineFactory, upgrade_releases: Path
+) -> None:
+    """In release 1.0.0, wesher-domains.service runs once at boot, and then counts as active."""
+
+    def assert_rival_is_taken(laptop: Laptop) -> None:
+        laptop.run("ip link add vpn type veth peer name vpn-end; resolvectl domain vpn vpn.test lab.office.example")
+        laptop.await_domains("vpn", "vpn.test")
+
+    with boot_with_packages(factory, upgrade_releases, (), ["systemd-resolved"]) as machine:
+        assert RUN.install(machine, EARLIER).status == 0
+        machine.run_ok("sh", "-ec", USE_RESOLVED)
+        start_pair(machine)
+        machine.run_ok("wesher", "set", *SPLIT)
+        machine.run_ok("systemctl", "disable", "wesher")
+        first_disk = machine.layer()
+
+    with factory.machine(upgrade_releases, first_disk) as machine:
+        connect(machine)
+        machine.run_ok("systemctl", "start", "wesher")
+        assert "SubState=exited" in machine.run_ok("systemctl", "show", "wesher-domains")
+        assert RUN.install(machine, NOW).status == 0
+        assert_rival_is_taken(Laptop(machine))
+        second_disk = machine.layer()
+
+    with factory.machine(upgrade_releases, second_disk) as machine:
+        laptop = Laptop(machine)
+        assert re.search(r"wesher-dns\w+\): ~office.example", laptop.run("resolvectl domain"))
+        assert "ordering cycle" not in laptop.run("journalctl --boot")
+        assert_rival_is_taken(laptop)
+
+        connect(machine)
+        laptop.run("systemctl start wesher")
+        assert RUN.install(machine, EARLIER).status == 0
+        laptop.await_domains("wgoverlay", "~office.example")
+        assert (main_pid(machine, "wesher-domains"), laptop.run("systemctl --failed --no-legend 'wesher*'")) == (0, "")
