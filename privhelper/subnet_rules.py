@@ -48,7 +48,7 @@ _DNS_PORTS: Final = (53, 53)
 _ECHO_REPLY: Final = (129 << 8, 129 << 8)  # an ICMPv6 type and code, which take the place of the destination port
 
 _NO_SOURCE: Final = ip_network("0.0.0.0/32")
-_ANY_SOURCE: Final = {4: [None], 6: [ip_network("::/1"), ip_network("8000::/1")]}
+_ANY_SOURCE: Final[dict[int, list[Network | None]]] = {4: [None], 6: [ip_network("::/1"), ip_network("8000::/1")]}
 """Together these match a lookup that has a source address, except that IPv4 has to rule out _NO_SOURCE first."""
 
 _TCP, _UDP, _ICMPV6 = 6, 17, 58
