@@ -56,9 +56,10 @@ def get_level(file: Path, markers: Collection[str]) -> str | None:
 
 @functools.cache
 def may_have_tests(path: Path, level: str) -> bool:
-    """Judge a file or directory by its text, which is much faster than importing it. A level's marker therefore has
-    to be in the test's own file."""
-    if DIRECTORIES.get(get_directory(path), level) == level:  # in an unknown one, a stray test must be noticed
+    """Judge a file or directory by its text, which is much faster than importing it. A marker that moves a test into
+    `quick` or out of it therefore has to be in the test's own file."""
+    default = DIRECTORIES.get(get_directory(path), level)  # in an unknown directory, a stray test must be noticed
+    if default == level or "quick" not in (default, level):
         return True
     files = path.rglob("test_*.py") if path.is_dir() else [path]
     return any(f"mark.{level}" in file.read_text() for file in files)

@@ -100,8 +100,8 @@ def test_a_pass_does_not_count_for_other_files(checkout: Path, change: str) -> N
     ("file", "voided"),
     [
         ("docs/guides/phones.md", ["phones", "everything"]),
-        ("docs/metrics.md", ["metrics", "everything"]),
-        ("docs/other.md", ["everything"]),
+        ("docs/reference/metrics.md", ["metrics", "everything"]),
+        ("docs/glossary.md", ["everything"]),
         ("tests/e2e/test_phones.py", ["phones", "everything"]),
         ("tests/e2e/test_shared.py", ["metrics", "everything"]),
         ("tests/lab/lab.py", ["phones", "metrics", "everything"]),
@@ -111,8 +111,8 @@ def test_a_change_only_voids_the_parts_that_use_the_file(checkout: Path, file: s
     contents = {
         "tests/e2e/test_phones.py": "from tests.lab import pages\npages.PHONES.read()",
         "tests/e2e/test_metrics.py": "from tests.e2e import (\n    test_shared,\n)",
-        "tests/e2e/test_shared.py": 'PAGE = ROOT / "docs" / "metrics.md"',
-        **dict.fromkeys(("docs/guides/phones.md", "docs/metrics.md", "docs/other.md"), "# A page"),
+        "tests/e2e/test_shared.py": 'PAGE = ROOT / "docs" / "reference" / "metrics.md"',
+        **dict.fromkeys(("docs/guides/phones.md", "docs/reference/metrics.md", "docs/glossary.md"), "# A page"),
     }
     for name, text in contents.items():
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
