@@ -27,6 +27,8 @@ plug() { # INTERFACE NET: a machine behind that interface
   ip -n $1 link set eth0 up
   ip -n $1 route add default via $2.1
 }
+systemctl stop 'wesher*'
+[ ! -e /sys/class/net/wgoverlay ] || ip link del wgoverlay
 plug office 192.168.7
 plug wgoverlay 10.1.2
 """
@@ -50,7 +52,7 @@ def test_the_fix_for_dockers_firewall_outlasts_a_reboot(
     with boot_with_packages(factory, releases, layers(RUN), ["docker.io"], PRIVILEGED) as machine:
         machine.write("/usr/local/bin/sudo", SUDO, "755")
         machine.write("/etc/docker/daemon.json", '{"storage-driver": "vfs"}')
-        machine.run_ok("sh", "-ec", "systemctl disable --now wesher; systemctl reset-failed; systemctl restart docker")
+        machine.run_ok("sh", "-ec", "systemctl reset-failed; systemctl restart docker")
         machine.run_ok("sh", "-ec", NETWORKS)
         warning = machine.run("sh", "-c", LATE_GATEWAY).err
         assert forwards(machine) == [False, False]
