@@ -58,7 +58,7 @@ class Site:
         self.profile = HOSTS[lab.host]
         self.host, self.peer = lab.nodes
         self.machines = {"host": self.host.inside, "peer": self.peer.inside}
-        self.addresses = {"host": [self.host.address, self.host.address6], "peer": [self.peer.address]}
+        self.addresses = {"host": [self.host.address, self.host.address6, DESK.router], "peer": [self.peer.address]}
 
         lab.lan.ip("link add router up master lan type veth peer name neighbour")
         self._plug("neighbour", lab.lan, "neighbour", NEIGHBOUR)
@@ -92,9 +92,12 @@ class Site:
         return bool(router) and ip_address(router) not in ip_network(LAN)
 
     def list_connections(self) -> Iterator[Connection]:
+        """Yield all connections but those into the subnets that the peer is going to advertise or accept."""
         for client in self.machines.keys() - {"branch"}:
             for server in self.machines.keys() - {"branch"}:
-                yield from (Connection(client, server, address) for address in self.addresses[server])
+                for address in self.addresses[server]:
+                    if client != "peer" or ip_address(address) not in ip_network(OFFICE):
+                        yield Connection(client, server, address)
 
     def works(self, connection: Connection) -> bool:
         """Return whether the connection can be opened, and carries data both ways."""
