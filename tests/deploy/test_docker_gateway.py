@@ -62,6 +62,8 @@ def test_the_fix_for_dockers_firewall_outlasts_a_reboot(
         rules = machine.run_ok("iptables", "-S", "DOCKER-USER")
         machine.run_ok("systemctl", "restart", "docker")
         assert machine.run_ok("iptables", "-S", "DOCKER-USER") == rules
+        # Docker can't rename its directories in a lower layer of the next machine.
+        machine.run_ok("sh", "-ec", "systemctl stop docker docker.socket; rm -rf /var/lib/docker")
         disk = machine.layer()
 
     with factory.machine(releases, disk, PRIVILEGED) as machine:
