@@ -202,7 +202,8 @@ def test_the_hosts_own_traffic_works_with_each_feature_and_after_it(
     with site.run_host():
         phone = lab.add_node()
         site.machines["phone"] = phone.inside
-        connect(phone, host.wesher("guest", "add", "phone", "--endpoint", host.address).stdout)
+        endpoint = f"[{host.address}]" if ":" in host.address else host.address
+        connect(phone, host.wesher("guest", "add", "phone", "--endpoint", endpoint).stdout)
         host.start("gateway", "--watch")
         site.assert_all_work({Connection("phone", "peer", peers_address), *in_mesh}, "the mesh with a guest")
         site.assert_all_work(own_traffic, "with a guest")

@@ -128,7 +128,10 @@ HOSTS: Final[Mapping[str, Host]] = {
         ip rule add from $2 table 10001
         """,
         cables=("eth1", "eth2"),
-        behind={"eth1": Machine(("172.31.16.1/20",)), "eth2": Machine(("172.20.1.20/24",))},
+        behind={
+            "eth1": Machine(("172.31.16.1/20",), "172.31.16.10"),
+            "eth2": Machine(("172.20.1.20/24",), "172.20.1.10"),
+        },
     ),
     # Each machine is a server in one of two clouds, which have the same private addresses.
     "clouds": Host(make_network=make_clouds, address="52.0.{n}.10"),
