@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,19 @@ def test_a_container_answers_on_each_of_the_hosts_networks(scene: Scene, kind: i
         assert scene.is_answered(scene.neighbour, scene.lan_address, kind, ports, server=scene.container)
     scene.host.ip("link delete lan")
     assert scene.is_answered(scene.router, scene.uplink_address, kind, server=scene.container)
+
+
+@pytest.mark.parametrize("kind", [TCP, UDP], ids=["tcp", "udp"])
+def test_a_router_without_nat_passes_on_its_uplinks_answers_and_nothing_else(scene: Scene, kind: int) -> None:
+    uplink = ip_address(scene.uplink_address) - 1
+    scene.router.ip(f"address delete {scene.server} dev lo", f"route add default via {scene.uplink_address}")
+    scene.neighbour.ip(f"route add default via {scene.lan_address}")
+    scene.run("sysctl -qw net.ipv4.conf.all.rp_filter=2")
+    until(lambda: scene.is_answered(scene.neighbour, str(uplink), kind, server=scene.router), 10, "the host routes")
+
+    scene.start()
+    assert scene.is_answered(scene.neighbour, str(uplink), kind, server=scene.router)
+    assert scene.find_receivers(scene.open(scene.router, kind), 445) == set()
 
 
 def test_a_wildcard_server_answers_on_a_host_that_tracks_connections(scene: Scene) -> None:

@@ -194,6 +194,13 @@ def list_chains(answers: Answers) -> list[Chain]:
     return chains
 
 
+def list_passing_rules(answers: Answers) -> list[bytes]:
+    """Return the guard's rules that let another host answer a caller from an accepted subnet, for whom this host
+    routes. The guard comes before the marks, and would take such a packet for one that is bound for the tunnel."""
+    overrule = _match_replies(answers, _TUNNEL, then=nft.count_and_drop())
+    return overrule + _match_replies(answers, _OUTSIDE, then=nft.accept())
+
+
 def _match_replies(answers: Answers, side: str, *, then: bytes) -> list[bytes]:
     """Return the rules that apply `then` to the replies in the flows of a `side`."""
     rules = []

@@ -12,6 +12,7 @@ The guard sees each packet before any NAT, and the first row that fits decides:
     has the source address of a node, or of another node's guest          dropped
     comes from this host, its guests, containers or virtual machines      accepted (trusted_links.py)
     comes from a network in --forward-from                                accepted
+    answers a caller who has an address in an accepted subnet             accepted (answers.py)
     is for the overlay address, or would be routed into a tunnel          dropped
     has nothing to do with the mesh                                       accepted
 
@@ -219,6 +220,7 @@ def _list_outside_rules(guard: Guard, own_addresses: Sequence[Network], *, has_b
         yield nft.match_destination(address) + nft.count_and_drop()
     if has_bridge_table:
         yield _match_bridge_mark(_PASSING_MARK) + nft.accept()
+    yield from answers.list_passing_rules(answers.Answers(guard.pinned))
     yield nft.match_route_through(RouteKey.DESTINATION, guard.pinned.interface) + nft.count_and_drop()
 
 
