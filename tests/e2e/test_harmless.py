@@ -195,8 +195,6 @@ def test_the_hosts_own_traffic_works_with_each_feature_and_after_it(
         is_for_lan = connection.server != "host" and ip_address(connection.address) in ip_network(LAN)
         if is_for_lan and (connection.client == "host" or site.is_routed_by_host(connection.client)):
             tunnelled.add(connection)
-        elif connection.server == "wan" and connection.client in ("neighbour", "peer"):
-            tunnelled.add(connection)  # a known limit: the guard drops answers that a router without NAT passes on
     with site.run_host("--accept-routes", LAN):
         site.assert_all_work(in_mesh, "the mesh with the LAN accepted")
         site.assert_all_work(own_traffic - tunnelled, "with the LAN accepted")
