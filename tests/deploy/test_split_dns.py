@@ -319,4 +319,5 @@ def test_the_domain_is_kept_through_an_upgrade_a_boot_and_a_rollback(
         laptop.run("systemctl start wesher")
         assert RUN.install(machine, EARLIER).status == 0
         laptop.await_domains("wgoverlay", "~office.example")
-        assert (main_pid(machine, "wesher-domains"), laptop.run("systemctl --failed --no-legend 'wesher*'")) == (0, "")
+        assert laptop.run("systemctl show --property=ActiveState --value wesher-domains").strip() == "inactive"
+        assert "DNS domains of wgoverlay" not in laptop.run("journalctl --boot --unit=wesher-domains")

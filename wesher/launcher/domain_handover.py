@@ -15,7 +15,9 @@ import fcntl
 import json
 import os
 import select
+import signal
 import socket
+import sys
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -114,6 +116,7 @@ def keep_domains(instance: Instance, settings: Settings) -> None:
     """Hold the domains unless wesher has run since the boot, and then enforce the claims until the unit is stopped."""
     service_manager = ServiceManager(os.environ)
     os.environ.pop("NOTIFY_SOCKET", None)  # resolvectl would report its own exit there
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # after a rollback, release 1.0's unit would count as failed
 
     events = IN_CREATE | IN_DELETE | IN_MOVED_TO
     watch = watch_file("/run/systemd", IN_CREATE)  # those directories appear when the services first start
@@ -179,7 +182,8 @@ def _enforce_claims() -> bool:
         return True
     claims = _read_claims()
 
-    rivals, is_settled = take_rivals([split.domain for claim in claims.values() for split in claim.domains])
+    split_domains = [split.domain for claim in claims.values() for split in claim.domains]
+    rivals, is_settled = take_rivals(split_domains, [claim.interface for claim in claims.values()])
     search_domains = [split_dns.get_name(rival) for rival in rivals if not rival.startswith("~")]
 
     for instance, claim in claims.items():

@@ -45,10 +45,11 @@ def is_rival(domain: str, split_domains: Collection[str]) -> bool:
     return any(is_in_domain(get_name(domain), split_domain) for split_domain in split_domains)
 
 
-def take_rivals(split_domains: Collection[str]) -> tuple[list[str], bool]:
+def take_rivals(split_domains: Collection[str], interfaces: Collection[str]) -> tuple[list[str], bool]:
     """Leave no rival of the `split_domains` on any link but the meshes' own, and give back all other domains. Return
     the rivals that have been taken, and whether every link has obeyed. Raises UserError.
 
+    The meshes' `interfaces` are spared by name, because wireguard-go creates one before it is marked as ours.
     systemd-resolved hears of changes in systemd-networkd a moment later, so call this again after each change.
     """
     old_loans = _read_loans()
@@ -63,7 +64,7 @@ def take_rivals(split_domains: Collection[str]) -> tuple[list[str], bool]:
             loan = None  # the link's manager has set new domains
         had = domains if loan is None else loan.had
         left = _remove_rivals(had, split_domains)
-        if (loan is None and left == had) or is_mesh_link(link):
+        if (loan is None and left == had) or link in interfaces or is_mesh_link(link):
             continue
 
         try:
