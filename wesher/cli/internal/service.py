@@ -99,7 +99,7 @@ def hold_domains(unit: str) -> None:
 @service.command("keep-domains")
 @click.argument("unit")
 def keep_domains(unit: str) -> None:
-    """Keep UNIT's split domains from other DNS servers, until stopped."""
+    """Keep UNIT's split domains from other DNS servers."""
     from wesher.launcher import domain_handover  # noqa: PLC0415
 
     domain_handover.keep_domains(Instance.of_unit(unit), Settings(os.environ))

@@ -86,6 +86,9 @@ class Residents:
     def find(self, gateway: str, network: Network) -> Iterator[Resident]:
         """Yield the nodes to which the gateway leads in `network`. At its own addresses, that is only itself."""
         for address, names in self._names.items():
-            if address in network:
-                for name in [gateway] if gateway in names else names:
-                    yield Resident(name, address)
+            if address not in network:
+                continue
+            if gateway in names:
+                yield Resident(gateway, address)
+            else:
+                yield from (Resident(name, address) for name in names)
