@@ -44,17 +44,18 @@ class Hub:
 
     def knock(self, port: int) -> None:
         """Have the guest connect to a port on which nobody listens."""
-        done = self._laptop.run("bash", "-c", f"</dev/tcp/{self._address}/{port}", check=False)
-        assert "refused" in done.stderr
+        done = self._laptop.run("timeout", "10", "bash", "-c", f"</dev/tcp/{self._address}/{port}", check=False)
+        assert "refused" in done.stderr, self.machine.run("sh", "-c", "wesher status; wg; ip address; nft list ruleset")
 
     def search(self) -> Any:
         return json.loads(self.machine.run_ok("wesher", "connections", "--json"))
 
-    def summarize(self) -> tuple[dict[int, int], set[str], set[str]]:
-        """Return the count for each port, the guests that have visited, and the reasons of the gaps."""
+    def summarize(self) -> tuple[dict[int, int], set[str], set[tuple[str, str]]]:
+        """Return the count for each port, the guests that have visited, and the reason and the end of each gap."""
         answer = self.search()
         counts = {entry["port"]: entry["count"] for entry in answer["connections"]}
-        return counts, {visit["source"] for visit in answer["visits"]}, {gap["reason"] for gap in answer["gaps"]}
+        guests = {visit["source"] for visit in answer["visits"]}
+        return counts, guests, {(gap["reason"], gap["last"]) for gap in answer["gaps"]}
 
 
 @contextmanager
@@ -80,15 +81,17 @@ def test_each_release_reads_and_continues_the_record_of_the_other(
     factory: MachineFactory, upgrade_releases: Path
 ) -> None:
     with open_hub(factory, upgrade_releases, EARLIER) as hub:
+        _, _, first_gaps = hub.summarize()  # from before it had rules
         expected = {}
         for port, version in enumerate((NOW, EARLIER, NOW), start=1001):
             hub.knock(port)
             hub.install(version)
             hub.knock(port)
             expected[port] = 2
-            counts, guests, reasons = hub.summarize()
+            counts, guests, gaps = hub.summarize()
+            new_reasons = {reason for reason, _ in gaps - first_gaps}
             # 1.0.0 doesn't say whether a visitor had an exit.
-            assert (counts, guests, reasons - {"exit"}) == (expected, {"laptop"}, {"start"})
+            assert (counts, guests, new_reasons - {"exit"}) == (expected, {"laptop"}, set())
 
 
 def test_the_journal_takes_more_entries_at_once_than_its_own_limit(machine: Machine) -> None:
