@@ -1,4 +1,4 @@
-"""The record of connections through upgrades and rollbacks, on a hub whose guests' link stays up, and its journal."""
+"""The record of connections of a hub through upgrades and rollbacks, and its journal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,13 @@ class Hub:
         machine.run_ok("wesher", "set", "--force", f"owner={Owner().option}", "allow=laptop:1000-2000")
         until(lambda: status(machine)["node"]["overlay_addr"], 30, "it has an address")
         self._address: str = status(machine)["node"]["overlay_addr"]
+        self.await_guest()
+
+    def await_guest(self) -> None:
         until(lambda: self._laptop.ping(self._address), 30, "the guest is connected")
+
+    def identify_link(self) -> str:
+        return self.machine.run_ok("cat", f"/sys/class/net/{LINK}/ifindex")
 
     def install(self, version: str) -> None:
         done = RUN.install(self.machine, version)
@@ -45,7 +51,7 @@ class Hub:
     def knock(self, port: int) -> None:
         """Have the guest connect to a port on which nobody listens."""
         done = self._laptop.run("timeout", "10", "bash", "-c", f"</dev/tcp/{self._address}/{port}", check=False)
-        assert "refused" in done.stderr, self.machine.run("sh", "-c", "wesher status; wg; ip address; nft list ruleset")
+        assert "refused" in done.stderr
 
     def search(self) -> Any:
         return json.loads(self.machine.run_ok("wesher", "connections", "--json"))
@@ -61,10 +67,7 @@ class Hub:
 @contextmanager
 def open_hub(factory: MachineFactory, releases: Path, version: str) -> Iterator[Hub]:
     with Lab(1) as lab, factory.machine(releases) as machine:
-        hub = Hub(machine, lab, version)
-        index = machine.run_ok("cat", f"/sys/class/net/{LINK}/ifindex")
-        yield hub
-        assert machine.run_ok("cat", f"/sys/class/net/{LINK}/ifindex") == index, "the link has never restarted"
+        yield Hub(machine, lab, version)
 
 
 def test_a_hub_whose_link_is_older_than_the_record_records_visits(
@@ -72,6 +75,7 @@ def test_a_hub_whose_link_is_older_than_the_record_records_visits(
 ) -> None:
     with open_hub(factory, oldest_releases, OLDEST) as hub:
         hub.install(NOW)
+        hub.await_guest()
         hub.knock(1001)
         counts, guests, _ = hub.summarize()
         assert (counts, guests) == ({1001: 1}, {"laptop"})
@@ -82,6 +86,7 @@ def test_each_release_reads_and_continues_the_record_of_the_other(
 ) -> None:
     with open_hub(factory, upgrade_releases, EARLIER) as hub:
         _, _, first_gaps = hub.summarize()  # from before it had rules
+        link = hub.identify_link()
         expected = {}
         for port, version in enumerate((NOW, EARLIER, NOW), start=1001):
             hub.knock(port)
@@ -92,6 +97,7 @@ def test_each_release_reads_and_continues_the_record_of_the_other(
             new_reasons = {reason for reason, _ in gaps - first_gaps}
             # 1.0.0 doesn't say whether a visitor had an exit.
             assert (counts, guests, new_reasons - {"exit"}) == (expected, {"laptop"}, set())
+        assert hub.identify_link() == link, "it has never restarted"
 
 
 def test_the_journal_takes_more_entries_at_once_than_its_own_limit(machine: Machine) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
-import stat
 import time
 from base64 import b64decode
 from collections.abc import Collection, Iterator, Sequence
@@ -347,27 +346,20 @@ def _start_link() -> None:
 
 
 def renew_service() -> None:
-    """Bring the service's drop-in and wireguard-go's socket up to date after an installation, without restarting the
-    link. Raises UserError if either can't be changed, or systemctl fails."""
-    if os.path.exists(_DROP_IN):
-        _write_drop_in("wesher")  # the installer itself runs from a directory that won't last
-        _run("systemctl", "daemon-reload")
+    """Bring the service up to date after an installation. Raises UserError if its drop-in can't be written, or
+    systemctl fails.
 
-    # A link may have been up since before the recorder's user had any claim to its socket.
-    client = choose_socket_user(read_text(GUESTS_FILE))
-    try:
-        fd = os.open(_UAPI_SOCKET, os.O_PATH | os.O_NOFOLLOW)  # the helper's user can write to that directory
-    except FileNotFoundError:
+    The link only restarts if the recorder has no access to its wireguard-go, as when that is older than the record.
+    Changing the socket's owner instead is no way out, because wireguard-go exits when that happens.
+    """
+    if not os.path.exists(_DROP_IN):
         return
-    try:
-        status = os.fstat(fd)
-        if stat.S_ISSOCK(status.st_mode) and status.st_uid == choose_guests_user().uid:
-            os.chmod(f"/proc/self/fd/{fd}", 0o644)  # wireguard-go watches the path, which takes read permission
-            os.chown(f"/proc/self/fd/{fd}", client.uid, client.gid)
-    except OSError as error:
-        raise UserError(f"the guests' visits cannot be recorded: {_UAPI_SOCKET}: {error.strerror}") from None
-    finally:
-        os.close(fd)
+    _write_drop_in("wesher")  # the installer itself runs from a directory that won't last
+    _run("systemctl", "daemon-reload")
+
+    with suppress(FileNotFoundError):  # the link is down, or the kernel's
+        if os.lstat(_UAPI_SOCKET).st_uid != choose_socket_user(read_text(GUESTS_FILE)).uid:
+            _run("systemctl", "try-restart", SERVICE)
 
 
 def choose_socket_user(text: str) -> Credentials:
