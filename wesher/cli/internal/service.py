@@ -64,6 +64,9 @@ def names() -> None:
     """Put the held names back into the hosts file."""
     restore_held_names(click.echo)
 
+    # systemd misses any rewrite until this process has gone, and Python takes a tenth of a second to shut down.
+    os._exit(0)
+
 
 @service.command()
 @click.argument("unit")
