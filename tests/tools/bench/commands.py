@@ -76,6 +76,7 @@ ON_A_HOST: Final = {
     "guest list": "guest list",
     "guest list --json": "guest list --json",
     "gateway": "gateway",
+    "use-local": "use-local",
     "guest remove": "guest remove phone",
     "invite --installer": "invite --installer --at example.com >/root/installer",
     "key rotate": "key rotate",
