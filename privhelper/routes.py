@@ -255,7 +255,15 @@ class Routes:
         local = self._local._replace(internal=(*self._local.internal, *smaller_nets))
 
         listed = subnet_rules.list_rules(self._pinned, local, self.assigned, self._agent_uid, is_followed=is_followed)
-        self._replace_rules(present, [self._encode_step(rule, rules.priority) for rule in listed])
+        wanted = [self._encode_step(rule, rules.priority) for rule in listed]
+
+        # Asked to delete a rule, the kernel takes the first that has at least its selectors. That may be a wanted one,
+        # which the next round adds again, behind the one that should have gone.
+        for _ in wanted:
+            if set(map(_identify_rule, present)) == set(map(_identify_rule, wanted)):
+                return
+            self._replace_rules(present, wanted)
+            present = [rule for rule in self._read_rules().own if rt.destination(rule) != self._pinned.overlay_net]
 
     def _read_rules(self) -> _Rules:
         own_rules = []

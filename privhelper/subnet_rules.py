@@ -42,6 +42,7 @@ DHCP_PORTS: Final = ((68, 67), (67, 68))  # source and destination, of a client 
 
 _ALL_PORTS: Final = (1, 65534)  # a rule can't name 65535
 _EPHEMERAL_PORTS: Final = (32768, 65534)
+_SERVICE_PORTS: Final = (1, 32767)
 _SYSTEM_PORTS: Final = (1, 664)  # Linux's NFS client connects from those between these and the next
 _REGISTERED_PORTS: Final = (1024, 32767)
 _DNS_PORTS: Final = (53, 53)
@@ -182,6 +183,10 @@ def _list_unjudged(to_lan: Rule, own_addresses: list[Address], *, is_followed: b
     # A new connection has no source address yet, and must get the overlay address.
     if subnet.version == 4:
         yield Rule(subnet, SUBNET_TABLE, _JUDGED, source=_NO_SOURCE)
+
+    # NAT can send a TCP client with another address into the tunnel, and its replies must pass the reverse path check.
+    tcp = Rule(subnet, SUBNET_TABLE, _JUDGED, protocol=_TCP)
+    yield tcp._replace(source_ports=_EPHEMERAL_PORTS, destination_ports=_SERVICE_PORTS)
 
     for source in _ANY_SOURCE[subnet.version]:
         own_packets = Rule(subnet, _SKIP, _SERVER, source=source, is_local=True)

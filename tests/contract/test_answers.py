@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import errno
+import re
+import socket
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
+from privhelper.addressing import Network
+from privhelper.host_networks import find_own_routes, read_networks
 from privhelper.netlink import Netlink
+from privhelper.routes import Routes
 from tests.contract.subnet_scene import TCP, UDP, Scene, scene
 from tests.lab import until
 from tests.lab.namespaces import Namespaces
@@ -97,6 +104,54 @@ def test_a_router_without_nat_passes_on_its_uplinks_answers_and_nothing_else(sce
     scene.start()
     assert scene.is_answered(scene.neighbour, str(uplink), kind, server=scene.router)
     assert scene.find_receivers(scene.open(scene.router, kind), 445) == set()
+
+
+@pytest.mark.parametrize("scene", [4], indirect=True)
+@pytest.mark.parametrize("group", ["239.255.255.250", "192.168.7.255"], ids=["multicast", "broadcast"])
+def test_a_server_that_names_its_source_answers_a_call_to_a_group(scene: Scene, group: str) -> None:
+    scene.run("sysctl -qw net.ipv4.conf.all.rp_filter=2")
+    scene.start()
+    with (
+        scene.open(scene.host, UDP, port=1900) as listener,
+        scene.open(scene.host, UDP, scene.lan_address, 1900) as server,
+        scene.open(scene.neighbour, UDP, scene.server, 40000) as client,
+    ):
+        membership = socket.inet_aton("239.255.255.250") + socket.inet_aton(scene.lan_address)
+        listener.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        client.sendto(b"call", (group, 1900))
+        server.sendto(b"answer", listener.recvfrom(9)[1])
+        assert client.recv(9) == b"answer"
+
+
+def test_neither_a_scan_nor_closed_connections_leave_an_entry_each_for_days(scene: Scene) -> None:
+    scene.run("sysctl -qw net.ipv4.conf.all.rp_filter=2")
+    scene.start_container_engine()
+    scene.start()
+    for port in range(1000, 1040):
+        assert scene.is_answered(scene.container, scene.server, TCP, (0, 443), server=scene.office)
+        with scene.open(scene.neighbour, TCP, scene.server) as probe:
+            assert probe.connect_ex((scene.lan_address, port)) == errno.ECONNREFUSED
+    assert 0 < len(re.findall(r"expires \dd", scene.run("nft list ruleset"))) < 10
+
+
+def test_a_host_answers_a_low_port_from_a_high_one(scene: Scene) -> None:
+    scene.run("sysctl -qw net.ipv4.conf.all.rp_filter=2")
+    scene.start()
+    assert scene.is_answered(scene.neighbour, scene.lan_address, TCP, (800, 45000))
+
+
+def test_a_subnet_is_back_in_the_tunnel_as_soon_as_inside_is_taken_away(scene: Scene) -> None:
+    def restart(*inside: Network) -> str:
+        pinned = replace(scene.pinned, inside=inside)
+        routes = Routes(scene.routing, pinned, scene.link, ip_address(scene.overlay_address), agent_uid=999)
+        routes.repair_link()
+        host = read_networks(scene.routing, pinned.overlay_net, scene.link)
+        routes.repair(find_own_routes(host, pinned, scene.link), blocked=(), tunnelled=())
+        return re.findall(r" dev (\S+)", scene.run(f"ip route get {scene.server}"))[0]
+
+    scene.start()
+    assert [restart(), restart(scene.subnet), restart()] == ["wg0", "lan", "wg0"]
 
 
 def test_a_wildcard_server_answers_on_a_host_that_tracks_connections(scene: Scene) -> None:

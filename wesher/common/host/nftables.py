@@ -128,6 +128,7 @@ class Comparison(IntEnum):
     EQUAL = 0
     NOT_EQUAL = 1
     AT_MOST = 3
+    GREATER = 4
     AT_LEAST = 5
 
 
@@ -624,6 +625,11 @@ def match_for_other_host() -> bytes:
     return _match_meta(_META_PKTTYPE, bytes([socket.PACKET_OTHERHOST]))
 
 
+def match_for_many_hosts() -> bytes:
+    """meta pkttype != host, which at the hook `input` leaves broadcast and multicast"""
+    return _match_meta(_META_PKTTYPE, bytes([socket.PACKET_HOST]), Comparison.NOT_EQUAL)
+
+
 def match_source(net: Network) -> bytes:
     """ip saddr NET"""
     return match_family(net) + load_source(net) + compare_network(net)
@@ -666,6 +672,11 @@ def match_ports(protocol: int, first: int, last: int) -> bytes:
     at_least_first = match_field(DESTINATION_PORT, first, Comparison.AT_LEAST)
     at_most_last = compare(last.to_bytes(2), Comparison.AT_MOST)  # the port is still in the register
     return match_protocol(protocol) + at_least_first + at_most_last
+
+
+def match_tcp_flags(mask: int, flags: int) -> bytes:
+    """tcp flags & MASK == FLAGS"""
+    return _load(_TRANSPORT_HEADER, TCP_FLAGS) + _mask(bytes([mask])) + compare(bytes([flags]))
 
 
 def match_other_tcp_flags(mask: int, flags: int) -> bytes:

@@ -9,8 +9,10 @@ the flows of accepted subnets are tracked in sets of our own, which drop nothing
 after any NAT and the host's own firewall, and on one of two *sides*: outside, or the tunnel. A packet is an answer if
 its flow is known from outside and not from the tunnel, so a stranger can't take over a flow that is under way.
 
-This host's own TCP needs no state. A connection that it opens takes the tunnel, so any other segment that doesn't come
-from the overlay address is an answer. That also covers logins that are older than these chains. The same goes for ICMP.
+This host's TCP servers need no state, so that logins which are older than these chains go on. A connection that the
+host opens takes the tunnel, and so a later segment that doesn't come from the overlay address is an answer. The same
+goes for ICMP. But NAT can send a client with another address into the tunnel, as for a Kubernetes service. So a segment
+is no such answer if its ports are those of a client, or if its flow is known from the tunnel.
 
 A UDP server on the wildcard address gets its source address from the route, and thus the overlay address. So its
 answers are given the address that was called.
@@ -58,6 +60,9 @@ _MINUTE_MS: Final = 60_000
 
 _OUTSIDE, _TUNNEL = "outside", "tunnel"
 
+_FROM_TUNNEL_MARK: Final = 1 << 27
+"""On a forwarded packet, this tells the other meshes of this host that it didn't come from outside."""
+
 
 class _Flows(NamedTuple):
     """A kind of flow, with the key of an arriving packet and the time for which a silent flow is remembered."""
@@ -74,6 +79,10 @@ class _Flows(NamedTuple):
         key = nft.load_key(family, self.key)
         return self.condition + nft.match_family(family) + key + nft.update_set(self.name_set(side, family))
 
+    def match(self, side: str, family: Network) -> bytes:
+        is_known = nft.load_key(family, self.key) + nft.look_up(self.name_set(side, family))
+        return self.condition + nft.match_family(family) + is_known
+
     def load_reply(self, family: Network) -> bytes:
         return nft.load_key(family, [part.opposite for part in self.key])
 
@@ -87,12 +96,19 @@ _PORTS: Final = (KeyPart.SOURCE_PORT, KeyPart.DESTINATION_PORT)
 _IS_TCP: Final = nft.match_protocol(IPPROTO_TCP)
 _IS_UDP: Final = nft.match_protocol(IPPROTO_UDP)
 _IS_OTHER: Final = nft.match_other_protocol(IPPROTO_TCP) + nft.match_other_protocol(IPPROTO_UDP)
+_IS_SYN: Final = _IS_TCP + nft.match_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN)
 
-# The timeouts are those of the kernel's tracking. TCP ignores the client's port, so closed connections don't pile up.
+# The timeouts are those of the kernel's tracking. TCP ignores the client's port, so closed connections don't pile up,
+# and only counts a caller as established with its second segment, so that a port scan is soon forgotten.
 _TCP: Final = _Flows("tcp", _IS_TCP, (*_ADDRESSES, KeyPart.DESTINATION_PORT), 5 * 24 * 60 * _MINUTE_MS)
+_OPENING: Final = _Flows("opening", _IS_TCP, _TCP.key, 2 * _MINUTE_MS)
+_SERVERS: Final = _Flows("servers", _IS_TCP, (*_ADDRESSES, KeyPart.SOURCE_PORT), _TCP.timeout_ms)
 _UDP: Final = _Flows("udp", _IS_UDP, (*_ADDRESSES, *_PORTS), 2 * _MINUTE_MS)
 _OTHER: Final = _Flows("other", _IS_OTHER, (*_ADDRESSES, KeyPart.PROTOCOL), 10 * _MINUTE_MS)
-_KINDS: Final = (_TCP, _UDP, _OTHER)
+_KINDS: Final = {_OUTSIDE: (_TCP, _OPENING, _UDP, _OTHER), _TUNNEL: (_TCP, _SERVERS, _UDP, _OTHER)}
+
+# Calls by broadcast or multicast, which are answered from another address than the one that was called.
+_GROUP_CALLS: Final = _Flows("group_calls", _IS_UDP, (KeyPart.SOURCE, *_PORTS), _UDP.timeout_ms)
 
 # The calls to wildcard UDP servers, and a map to the address that was called. One map would do, but nft 1.0 crashes on
 # a saved rule that updates a map with so long a key.
@@ -127,10 +143,10 @@ def load_at_boot(pinned: Pinned) -> None:
 def add_sets(pinned: Pinned, table: str) -> Iterator[Change]:
     """Yield the changes that add the sets which the chains need."""
     for family in Answers(pinned).families:
-        for flows in _KINDS:
-            for side in (_OUTSIDE, _TUNNEL):
+        for side, kinds in _KINDS.items():
+            for flows in kinds:
                 yield nft.add_tracking_set(table, flows.name_set(side, family), family, flows.key, flows.timeout_ms)
-        for flows in (_CALLS, _CALLED):
+        for flows in (_GROUP_CALLS, _CALLS, _CALLED):
             name = flows.name_set(_OUTSIDE, family)
             yield nft.add_tracking_set(table, name, family, flows.key, flows.timeout_ms, is_map=flows is _CALLED)
 
@@ -162,10 +178,12 @@ def list_chains(answers: Answers) -> list[Chain]:
     overrule = _match_replies(answers, _TUNNEL, then=nft.change_mark(ANSWER_MARK, is_set=False))
 
     # Arriving packets.
-    for side in (_OUTSIDE, _TUNNEL):
-        chains.append(Chain(f"note_{side} ", list(_list_notes(answers, side))))
+    chains.append(Chain(f"note_{_OUTSIDE} ", list(_list_outside_notes(answers))))
+    chains.append(Chain(f"note_{_TUNNEL} ", list(_list_tunnel_notes(answers))))
     chains.append(Chain("note_side ", list(_list_side_rules(answers.pinned))))
     add_step("note_input", from_subnets, list(_list_input_rules(answers)), Hook.INPUT, _NOTE_PRIORITY)
+    claim = nft.match_input(interface) + nft.change_mark(_FROM_TUNNEL_MARK, is_set=True)
+    add_step("claim", from_subnets, [claim], Hook.FORWARD, _NOTE_PRIORITY - 1)
     add_step("note_forward", from_subnets, [nft.go_to("note_side ")], Hook.FORWARD, _NOTE_PRIORITY)
 
     # Packets that this host forwards. Other programs, such as Cilium, use the same bits of the mark.
@@ -185,10 +203,13 @@ def list_chains(answers: Answers) -> list[Chain]:
     # This host's own packets. The kernel routes one again if a chain of the type "route" changes its mark.
     chains.append(Chain("restore_source ", list(_list_source_rules(answers))))
     add_step("find_call", to_subnets, list(_list_call_rules(answers)), Hook.OUTPUT, _SOURCE_PRIORITY)
-    recognise_own = [*recognise, *_list_stateless_rules(answers)]
-    add_step("recognise_own", to_subnets, recognise_own, Hook.OUTPUT, _MARK_PRIORITY)
+    unmark = nft.change_mark(ANSWER_MARK | JUDGED_MARK, is_set=False)
+    add_step("unmark_own", to_subnets, [unmark], Hook.OUTPUT, _MARK_PRIORITY)
+    recognise_own = [_GROUP_CALLS.match_reply(_OUTSIDE, family) + mark_as_answer for family in answers.families]
+    recognise_own += [*recognise, *_list_stateless_rules(answers)]
+    add_step("recognise_own", to_subnets, recognise_own, Hook.OUTPUT, _MARK_PRIORITY + 1)
     judge_own = [*overrule, *_list_rerouting_rules(answers)]
-    add_step("judge_own", to_subnets, judge_own, Hook.OUTPUT, _MARK_PRIORITY + 1, "route")
+    add_step("judge_own", to_subnets, judge_own, Hook.OUTPUT, _MARK_PRIORITY + 2, "route")
 
     add_step("stop_leak", to_subnets, list(_list_leak_rules(answers)), Hook.POSTROUTING, PERMIT_PRIORITY + 1)
     return chains
@@ -205,7 +226,7 @@ def _match_replies(answers: Answers, side: str, *, then: bytes) -> list[bytes]:
     """Return the rules that apply `then` to the replies in the flows of a `side`."""
     rules = []
     for family in answers.families:
-        for flows in _KINDS:
+        for flows in _KINDS[side]:
             rules.append(flows.match_reply(side, family) + then)
     return rules
 
@@ -222,9 +243,16 @@ def _list_input_rules(answers: Answers) -> Iterator[bytes]:
             note_address += nft.update_address_map(_CALLED.name_set(_OUTSIDE, family), family, KeyPart.DESTINATION)
             yield is_call + _CALLS.note(_OUTSIDE, family) + note_address
 
-    for subnet in answers.routes:  # guests call these addresses through the tunnel, so TCP needs state here
-        yield nft.match_destination(subnet) + nft.go_to("note_side ")
+    for family in answers.families:
+        yield nft.match_for_many_hosts() + _GROUP_CALLS.note(_OUTSIDE, family)
     yield nft.match_other_protocol(IPPROTO_TCP) + nft.go_to("note_side ")
+
+    # TCP only needs state where `_list_stateless_rules` would be wrong.
+    yield nft.match_input(answers.pinned.interface) + nft.match_destination(answers.pinned.overlay_net) + nft.accept()
+    yield nft.match_input(answers.pinned.interface) + nft.go_to("note_side ")
+    yield _match_client(nft.DESTINATION_PORT, nft.SOURCE_PORT) + nft.go_to("note_side ")
+    for subnet in answers.routes:
+        yield nft.match_destination(subnet) + nft.go_to("note_side ")
 
 
 def _match_wildcard_server() -> bytes:
@@ -238,19 +266,39 @@ def _match_wildcard_server() -> bytes:
 
 def _list_side_rules(pinned: Pinned) -> Iterator[bytes]:
     yield nft.match_input(pinned.interface) + nft.go_to(f"note_{_TUNNEL} ")
+    yield nft.match_mark(_FROM_TUNNEL_MARK) + nft.accept()
     for part in pinned.inside_parts:  # all packets for these go directly
         yield nft.match_source(part) + nft.accept()
-
-    # Leave out the replies to TCP clients, such as all that a bridge passes on to virtual machines.
-    is_for_client = nft.match_field(nft.DESTINATION_PORT, FIRST_EPHEMERAL_PORT, Comparison.AT_LEAST)
-    yield _IS_TCP + nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN) + is_for_client + nft.accept()
     yield nft.go_to(f"note_{_OUTSIDE} ")
 
 
-def _list_notes(answers: Answers, side: str) -> Iterator[bytes]:
+def _list_outside_notes(answers: Answers) -> Iterator[bytes]:
     for family in answers.families:
-        for flows in _KINDS:
-            yield flows.note(side, family)
+        yield _UDP.note(_OUTSIDE, family)
+        yield _OTHER.note(_OUTSIDE, family)
+        yield _IS_SYN + _OPENING.note(_OUTSIDE, family)
+    yield _IS_SYN + nft.accept()
+
+    # A high port must have been called, or this would note the replies to every client in a virtual machine.
+    is_for_server = nft.match_field(nft.DESTINATION_PORT, FIRST_EPHEMERAL_PORT - 1, Comparison.AT_MOST)
+    for family in answers.families:
+        for condition in (_IS_TCP + is_for_server, _TCP.match(_OUTSIDE, family), _OPENING.match(_OUTSIDE, family)):
+            yield condition + _TCP.note(_OUTSIDE, family) + nft.accept()
+
+
+def _list_tunnel_notes(answers: Answers) -> Iterator[bytes]:
+    is_for_client = _match_client(nft.DESTINATION_PORT, nft.SOURCE_PORT)
+    for family in answers.families:
+        yield is_for_client + _SERVERS.note(_TUNNEL, family) + nft.accept()
+        for flows in (_TCP, _UDP, _OTHER):
+            yield flows.note(_TUNNEL, family)
+
+
+def _match_client(port: tuple[int, int], other_port: tuple[int, int]) -> bytes:
+    """Match a TCP segment in which the field `port` looks like a client's, and the other like a server's."""
+    # With AT_LEAST, nft would list the two comparisons as one range, and then refuse to load that.
+    is_high = nft.match_field(port, FIRST_EPHEMERAL_PORT - 1, Comparison.GREATER)
+    return _IS_TCP + is_high + nft.match_field(other_port, FIRST_EPHEMERAL_PORT - 1, Comparison.AT_MOST)
 
 
 def _list_call_rules(answers: Answers) -> Iterator[bytes]:
@@ -282,6 +330,7 @@ def _list_stateless_rules(answers: Answers) -> Iterator[bytes]:
     for source in (*answers.own_addresses, *answers.routes):
         yield nft.match_source(source) + nft.accept()
     yield _match_neighbour_discovery() + nft.accept()
+    yield _match_client(nft.SOURCE_PORT, nft.DESTINATION_PORT) + nft.accept()
 
     mark_as_answer = nft.change_mark(ANSWER_MARK, is_set=True)
     yield _IS_TCP + nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN) + mark_as_answer
