@@ -214,12 +214,12 @@ def test_a_name_that_stays_is_always_found(history: History, staying: int, visit
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("operators_bytes", [500, 65000, 70001])
+@pytest.mark.parametrize("operators_bytes", [500, 65000, 65200, 70001])
 def test_go_gets_no_wrong_address_from_a_file_that_fills_its_buffer_twice(
     history: History, operators_bytes: int
 ) -> None:
     """Its later reads end wherever the line at the end of its first one makes them."""
-    history.path.write_bytes(pad(operators_bytes))
+    history.path.write_bytes(pad(operators_bytes) + b"0.0.0.0" + b" blocked.example" * 30 + b"\n")
     file = history.open()
     contents = [history.path.read_bytes()]
     for _ in range(5):
