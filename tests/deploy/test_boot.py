@@ -65,8 +65,8 @@ Conflicts=shutdown.target
 [Service]
 Type=oneshot
 RemainAfterExit=yes
-ExecStart=sh -c 'ip route show type unreachable >/var/log/blocked-at-boot'
-ExecStop=sh -c 'ip route show type unreachable >/var/log/blocked-at-shutdown'
+ExecStart=sh -c 'ip -4 route show table all type unreachable >/var/log/blocked-at-boot'
+ExecStop=sh -c 'ip -4 route show table all type unreachable >/var/log/blocked-at-shutdown'
 [Install]
 WantedBy=multi-user.target
 """
@@ -199,7 +199,7 @@ def test_a_reboot_with_mistakes_in_the_settings_blocks_as_before_and_a_new_inter
         machine.write("/etc/default/wesher", f"WESHER_INTERFACE=mesh0\n{mistakes}")
         machine.shut_down()
     with boot(factory, releases, (machine.written_files, *machine.layers), lan, "port101") as machine:
-        blocked = machine.run_ok("ip", "route", "show", "type", "unreachable")
+        blocked = machine.run_ok("ip", "-4", "route", "show", "table", "all", "type", "unreachable")
         assert {line.split()[1] for line in blocked.splitlines()} == {address, own, SUBNET}
         machine.run_ok("sh", "-ec", f"ip address add {ADDRESS}/24 dev host0; ip link set host0 up")
         machine.write("/etc/default/wesher", "WESHER_INTERFACE=mesh0\n")
@@ -219,7 +219,7 @@ def test_a_leave_outlasts_the_next_boot(
     with factory.machine(releases, layers(RUN)) as machine:
         join(machine, lan, member)
         assert "sudo systemctl enable --now wesher" in machine.run_ok("wesher", "leave")
-        assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
+        assert machine.run_ok("ip", "-4", "route", "show", "table", "all", "type", "unreachable") == ""
         assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked", "-o", "-name", "*.names") == ""
         assert "managed automatically" not in machine.run_ok("cat", "/etc/hosts")
         until(lambda: not managed_names(member), 10, "the other node has forgotten it")
@@ -228,7 +228,7 @@ def test_a_leave_outlasts_the_next_boot(
 
     with factory.machine(releases, disk) as machine:
         assert_nothing_runs(machine)
-        assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
+        assert machine.run_ok("ip", "-4", "route", "show", "table", "all", "type", "unreachable") == ""
         plug_in(machine, lan, "port101")
         machine.run_ok("systemctl", "enable", "--now", "wesher")
         await_mesh(machine, member, "the printed command rejoins")
@@ -261,4 +261,4 @@ def test_names_stay_and_are_blocked_through_a_stop_and_a_boot_with_the_service_d
         disk = machine.layer()
 
     with factory.machine(releases, disk) as machine:
-        assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
+        assert machine.run_ok("ip", "-4", "route", "show", "table", "all", "type", "unreachable") == ""

@@ -166,7 +166,8 @@ def describe_host(machine: Machine) -> tuple[Snapshot, list[str]]:
     tables = "nft list tables | sed -E 's/[0-9]{2,}//'"  # an owned table has its socket's number in its name
     units = "systemctl list-units --plain --no-legend --state=active,failed 'wesher*' | awk '{ print $1, $3 }'"
     lines = machine.run_ok("sh", "-ec", f"ip rule; {tables}; {units}").splitlines()
-    return machine.snapshot(*STATE, "/var/lib/wesher.connections", "/etc/hosts"), sorted(lines)
+    installers_record = f"{ROOT}/installed"  # which keeps the names of the files that a rollback has deleted
+    return machine.snapshot(*STATE, "/var/lib/wesher.connections", "/etc/hosts", installers_record), sorted(lines)
 
 
 def test_a_failed_upgrade_goes_back_to_the_earlier_release_with_every_path(team: Team) -> None:
