@@ -49,7 +49,8 @@ Before=network.target
 Type=oneshot
 RemainAfterExit=yes
 ExecStart=sh -ec 'ip -4 route show table all type unreachable >/run/blocked; \
-  ip link add eth0 type veth peer name eth1; ip address add 192.168.77.1/24 dev eth0; ip link set eth1 up; ip link set eth0 up'
+  ip link add eth0 type veth peer name eth1; ip address add 192.168.77.1/24 dev eth0; \
+  ip link set eth1 up; ip link set eth0 up'
 [Install]
 WantedBy=multi-user.target
 """
