@@ -892,6 +892,8 @@ def remove_owner(project: Project, owner: str, *, yes: bool, cut_off: bool) -> N
 def replace_owners(project: Project, nodes: Sequence[str], *, yes: bool) -> None:
     """Make a new key the only owner, after a loss or a theft.
 
+    If a computer was stolen, first remove its ssh key from the nodes, because root there can replace the owner too.
+
     You don't need the old key. Nodes without a login are locked out and, if you name NODES, so are all others.
     """
     from wesher.owner.commands import owners as ownership

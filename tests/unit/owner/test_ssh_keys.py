@@ -33,6 +33,13 @@ def test_replace_says_so_even_if_it_cannot_log_in(desk: Desk) -> None:
     assert "ssh key" in failed.screen.splitlines()[0]
 
 
+def test_replace_says_so_on_a_new_computer_that_has_yet_to_trust_the_file(desk: Desk) -> None:
+    desk.user = "new-computer"
+    failed = desk.run("owners replace --yes")
+    assert (failed.status, "wesher-owner trust" in failed.screen) == (1, True)
+    assert "ssh key" in failed.screen.splitlines()[0]
+
+
 def test_revoking_a_server_or_retiring_a_laptop_brings_up_no_ssh_key(desk: Desk) -> None:
     assert "ssh key" not in desk.succeed("revoke web4").screen
     assert "ssh key" not in desk.succeed("remove laptop").screen

@@ -277,11 +277,13 @@ def _describe_unchangeable_members(
 def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None:
     """Make a new key the only owner of the nodes in `words`, or of all that have a login, and lock out the others.
     Raises CommandError if the user declines, or if one of those nodes can't be changed."""
+    # This comes even before the question of trust, because after a theft the command runs on a new computer.
+    holder = "Before you go on: a stolen computer with an owner key usually also has"
+    terminal.say(*advise_removing_ssh_key(project.read().inventory, holder))
+
     inventory = project.read_trusted().inventory
     net = require_net(inventory)
     chosen = select_logins(inventory, words)
-    holder = "Before you go on: a stolen computer with an owner key usually also has"
-    terminal.say(*advise_removing_ssh_key(inventory, holder))
 
     with project.open_session() as session:
         excluded = inventory.nodes.keys() - chosen.keys()
