@@ -172,6 +172,14 @@ def test_the_plan_names_the_members_that_it_cannot_give_the_names(desk: Desk, we
     assert "Without a login, anna will not get the new aliases and split-dns" in desk.run("plan").out
 
 
+def test_a_change_of_another_nodes_names_is_not_announced_for_a_member(desk: Desk, web1: FakeHost) -> None:
+    desk.succeed("apply")
+    desk.approve(desk.add_host("anna", has_login=False, settings=dict(web1.settings)))
+    desk.append('["web*"]\nsplit-dns = ""\n')
+    plan = desk.run("plan").out
+    assert ("split-dns" in plan, "will not get" in plan) == (True, False)
+
+
 def test_no_node_can_be_invited_or_approved_under_an_alias(desk: Desk, web1: FakeHost) -> None:
     refused = desk.run("invite --name Wiki.example.org")
     assert (refused.status, refused.out, "wiki is already an alias" in refused.screen) == (1, "", True)

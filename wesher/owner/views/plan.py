@@ -88,16 +88,25 @@ def _describe_methods(plan: Plan) -> Iterator[str]:
 
 def _describe_members_without_names(plan: Plan) -> Iterator[str]:
     """Yield a reminder if names change, and the file has such names for members that `apply` can't reach."""
-    changed = {option.name for node in plan.nodes.values() for option, old, new in node.changes if old != new}
-    names = sorted(changed & {"aliases", "split-dns"})
+    new_values = set()
+    for node in plan.nodes.values():
+        for option, old, new in node.changes:
+            if option.name in ("aliases", "split-dns") and new and new != old:
+                new_values.add((option.name, new))
+
+    # Such a member doesn't tell what it has, but it lacks a value that is new to the other nodes.
     labels = []
+    names = set()
     for state in plan.fleet.members:
-        if not state.member.is_go and any(plan.file.select(state.name).has(name) for name in names):
+        settings = plan.file.select(state.name)
+        lacking = {name for name, value in new_values if settings.get_explicit(name) == value}
+        if lacking and not state.member.is_go:
             labels.append(state.label)
+            names |= lacking
     if labels:
         yield (
             f"Without a login, {abbreviate_list(list(dict.fromkeys(labels)))} will not get the new "
-            f"{' and '.join(names)}; copy the mesh file there, and run: sudo wesher set --file FILE"
+            f"{' and '.join(sorted(names))}; copy the mesh file there, and run: sudo wesher set --file FILE"
         )
 
 
