@@ -394,8 +394,10 @@ def test_the_commands_lead_to_a_login_page_that_the_subnet_hides(
 
     laptop.wesher("use-local", numbers.nas)
     assert call(laptop, numbers.nas) == directly
-    assert "because of `wesher use-local`" in laptop.wesher("status").stdout
-    assert "through wifi, without a tunnel" in laptop.wesher("why", page).stdout
+    shown = laptop.wesher("status")
+    assert ("because of `wesher use-local`" in shown.stdout, command in shown.stdout + shown.stderr) == (True, False)
+    answer = laptop.wesher("why", page).stdout
+    assert ("through wifi, without a tunnel" in answer, "forward-from" in answer) == (True, False)
     laptop.wesher("use-local", "--off")
     assert call(laptop, numbers.nas) == ""
 

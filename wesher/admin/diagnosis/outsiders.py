@@ -18,6 +18,7 @@ from wesher.admin.diagnosis.targets import split_port
 from wesher.common.host.addresses import find_guest_interfaces, is_of_this_host
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.exits import find_route
+from wesher.launcher.wireguard.local_use import list_parts_in_use
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, is_trusted
 
 
@@ -30,6 +31,9 @@ def find_barriers(daemon: Daemon, status: NodeStatus, target: str) -> Iterator[D
         return
     address = ip_address(resolved)
     if address.is_global or address.version != status.node.overlay_addr.version or is_of_this_host(address):
+        return
+
+    if covers(list_parts_in_use(), address):  # root has only borrowed it from a stranger's network
         return
 
     route = find_route(address)

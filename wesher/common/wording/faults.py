@@ -228,7 +228,8 @@ class Fault(Enum):
         "if {name} is not just restarting, start it, or advertise the subnet from another node")
     NETWORK_IS_LOCAL = (
         "{address} overlaps this host's own network {other_address}, but connections to it go through the tunnel",
-        "to reach the local network for a while, as for a login page, run `sudo wesher use-local {local_address}`; "
+        "if you mean a host on the local network, such as a login page, run `sudo wesher use-local {local_address}`, "
+        "which sends all traffic for that address there, unencrypted; "
         "if this host is inside that subnet and never leaves it, [--inside +{address}]")
     NETWORK_DIFFERS = ("{address}: {name} advertises {other_address} instead",
         "use exactly the same subnet on both nodes")
@@ -613,7 +614,8 @@ class Fault(Enum):
     SWARM_PORT_TAKEN = ("Docker Swarm needs port {port} for its overlay networks, but wesher is using it",
         "choose another PORT and open it for TCP and UDP; on every node, log in from outside the mesh and "
         "[--cluster-port PORT]; then restart Docker (/usr/share/doc/wesher/docs/reference/neighbours.md)")
-    BAD_SETTINGS_FILE = ("no change in the settings file takes effect, because of {mistake}", "then [restart]")
+    BAD_SETTINGS_FILE = ("no change in the settings file takes effect, because of {mistake}",
+        "once the file is right, [restart]")
     BAD_KEY_FILE = ("the key file does not take effect: {mistake}", "correct it, and then [restart]")
     SETTINGS_NOT_IN_FORCE = ("{path} has changes that are not in force: {names}", "[restart]")
     SETTINGS_WITHHELD = ("this node does not run with the settings that root has written", "run: sudo wesher status")

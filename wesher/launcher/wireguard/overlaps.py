@@ -81,7 +81,8 @@ def find_overlaps(subnets: SubnetSettings, address: Address | None = None) -> li
                 continue
             # A login page is usually on the router, and one address gives less away than all.
             wanted = address or next((router for router in routers if router in common[0]), common[0])
-            warnings.append(Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network, local_address=wanted))
+            if not _contains(list_parts_in_use(), ip_network(wanted)):
+                warnings.append(Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network, local_address=wanted))
             break
     return warnings
 
