@@ -71,6 +71,8 @@ def conclude(nodes: str, since: int, until: int, connections: Sequence[Connectio
     coverage += ", apart from the gaps." if gaps else ", without a gap."
     if any(entry.is_admitted for entry in connections):
         return coverage
+    if connections:
+        coverage += " Every attempt above was refused."
     if any(gap.may_hide_admissions for gap in gaps):
         return f"{coverage} No such connection is on record, but there may have been one in a gap."
     return f"{coverage} No such connection was made through the mesh."
