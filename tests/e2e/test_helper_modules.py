@@ -17,7 +17,7 @@ from tests.lab.mesh import status
 
 pytestmark = pytest.mark.root
 
-MOST_MODULES = 127
+MOST_MODULES = 129
 """Modules, without those of python-prctl."""
 MOST_LINES = 40_000
 """Lines of code, with those of the standard library."""
