@@ -245,11 +245,11 @@ def test_the_commands_on_a_node_know_its_guests(make_lab: Callable[[int], Lab]) 
     only_nodes = f"icmp type echo-request ip daddr {OWNER.net} accept; iifname wgoverlay ip saddr != {OWNER.net} drop"
     for hook in ("input", "forward"):
         db.inside.nft(f"table inet own {{ chain {hook} {{ type filter hook {hook} priority 0; {only_nodes}; }}; }}")
-    assert {"db1:22", "nas:22"}.isdisjoint(scene.list_arrivals(scene.anna))
+    assert {"db1:22", "nas:443"}.isdisjoint(scene.list_arrivals(scene.anna))
     assert why(db, "anna-mac").text == expect_cause(Fault.GUEST_INGRESS_CLOSED)
     for fix in re.findall("run: (sudo .*)", db.wesher("status", "--check").stderr):
         db.run("sh", "-ec", fix.replace("sudo ", ""))
-    assert {"db1:22", "nas:22"}.issubset(scene.list_arrivals(scene.anna))
+    assert {"db1:22", "nas:443"}.issubset(scene.list_arrivals(scene.anna))
     assert db.wesher("status", "--check").stderr == ""
 
 
