@@ -101,7 +101,7 @@ def test_a_mistake_is_named_and_the_last_good_rules_stay_in_force(fresh: Machine
 
     (line,) = (line for line in check_status(fresh).split(SETTINGS) if "line 7" in line)
     edit(fresh, RULES)
-    fresh.run_ok("sh", "-ec", re.findall(r"then run `(?:sudo )?(.*?)`", line)[0])
+    fresh.run_ok("sh", "-ec", re.findall(r"is right, run `(?:sudo )?(.*?)`", line)[0])
     assert "@ports_5432" in list_rules(fresh)
     assert not expect_cause(Fault.BAD_SETTINGS_FILE).is_in(check_status(fresh))
 
