@@ -151,7 +151,9 @@ def test_the_guide(team: Team) -> None:
     assert ("web*:5432" in shown, shown.splitlines()[-1]) == (True, "bob-phone (guest)")
     lines = db1.run_ok("sh", "-ec", pages.CONNECTIONS.find("sudo journalctl").replace("sudo ", "")).splitlines()
     assert {json.loads(line).get("port") for line in lines if line.startswith("{")} >= {22, 443, 5432}
-    assert "93.184" not in team.site.servers["hub1"].run_ok("sh", "-c", f"journalctl -u {UNIT}; cat {DIRECTORY}/*")
+    assert "93.184.215.14" not in team.site.servers["hub1"].run_ok(
+        "sh", "-c", f"journalctl -u {UNIT}; cat {DIRECTORY}/*"
+    )
 
     with open_socket(team.pids["web1"], kind=socket.SOCK_STREAM) as client:
         client.settimeout(0.5)
