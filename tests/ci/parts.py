@@ -32,7 +32,7 @@ class Part:
         """Return the Python files in tests/ that the commands start from, or None if they may use any file."""
         if not self.paths and not self.repeats:
             return None
-        modules = []
+        modules: list[Path] = []
         for name in (*self.paths, *self.repeats):
             path = checkout / name.partition("::")[0]
             modules += path.rglob("*.py") if path.is_dir() else [path]
