@@ -84,7 +84,7 @@ def test_a_connection_through_a_gateway_is_found_even_if_that_is_none_any_more(
     assert ask(desk, "--to db1:631") == ([], set())
 
 
-@pytest.mark.parametrize(("last", "count"), [(NOW - 30, 1), (NOW - 3600, 0)])
+@pytest.mark.parametrize(("last", "count"), [(NOW - 30, 1), (NOW - 3600, 0)], ids=["after", "before"])
 def test_a_former_address_counts_for_as_long_as_the_node_had_it(
     desk: Desk, hosts: list[FakeHost], last: int, count: int
 ) -> None:
