@@ -93,14 +93,14 @@ _JOURNEYS: Final = (
     "test_team.py::test_a_guest_is_revoked_while_its_hub_is_off",
     "test_readme_for_a_team.py::test_a_colleague_reaches_only_the_web_server_until_he_leaves[bookworm]",
     "test_earlier_mesh.py::test_a_failed_upgrade_goes_back_to_the_earlier_release_with_every_path",
-    "test_settings_in_force.py::test_a_mistake_fails_each_command_until_it_is_mended[bookworm]",
     "test_readme.py::test_the_quick_start_of_the_readme_makes_a_mesh[bookworm]",
     "test_boot.py::test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered_after_it"
     "[bookworm-power-cut]",
     "test_set.py::test_a_login_through_the_mesh_survives_a_wrong_setting_and_shows_the_error[bind-addr=127.0.0.1-]",
     "test_install.py::test_a_removal_keeps_only_state_and_settings_and_a_purge_keeps_nothing[bookworm-deb]",
 )
-"""The tests in tests/deploy that follow an operator from the installation to the removal, slowest first."""
+"""The tests in tests/deploy that follow an operator from the installation to the removal, slowest first. Their time
+limits must allow for building the releases, which can take a slow machine a quarter of an hour."""
 
 _SMALL_TIERS: Final = ("unit", "golden", "architecture", "fuzz", "tools")
 

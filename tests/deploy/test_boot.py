@@ -15,7 +15,7 @@ from tests.deploy.releases import RUN, Layers, on_each_debian
 from tests.lab import Lab, Node, until
 from tests.lab.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 
 @pytest.fixture

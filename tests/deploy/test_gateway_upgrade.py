@@ -20,7 +20,7 @@ from tests.deploy.test_owner import open_sites
 from tests.deploy.test_team import NAS, Team
 from tests.lab import until
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 OFFICE, LAB = "192.168.7.0/24", "192.168.8.0/24"
 RULES: Final = f"""

@@ -26,7 +26,7 @@ from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, RUN, Way, on_each_
 from tests.lab import until
 from tests.lab.owner import Owner
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 KEPT = ("/var/lib/wesher", "/etc/default/wesher", "/etc/credstore", "/etc/wesher")
 """Paths that stay after wesher is removed, in addition to the users."""

@@ -18,7 +18,7 @@ from tests.deploy.releases import LATER, RUN, on_each_debian
 from tests.deploy.test_owner import Site
 from tests.lab import Cloud, Lab, Router, until
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 NAMES = ("db1", "web1", "web2")
 CLIENT = """

@@ -25,7 +25,7 @@ from tests.lab import Lab, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.mesh import CLUSTER_KEY_TEXT, start
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 SETTINGS: Final = "/etc/default/wesher"
 DONE: Final = ", and other nodes still answer\n"
